@@ -1,4 +1,4 @@
-"""Writes behind an entry that takes long to apply: answered early, and never wrongly."""
+"""Tests that writes queued behind a slow entry get early responses, and that these are correct."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = 60
 
 @pytest.fixture(autouse=True)
 def _small_slices() -> Iterator[None]:
-    """A delete of KEYS keys takes 30 slices."""
+    """Shrinks the slices so that deleting `KEYS` keys takes 30 of them."""
     with (
         patch("kvstore.store.machine.draft.SLICE_DELETES", 2),
         patch("kvstore.store.machine.leases.SLICE_DELETES", 2),
@@ -60,7 +60,7 @@ def some_turns(peer: Peer, turns: int = 6) -> None:
         peer.work()
 
 
-def test_a_put_behind_a_long_delete_is_answered_before_it_and_visible_after_it() -> None:
+def test_put_behind_long_delete_completes_early_but_is_visible_only_afterward() -> None:
     cluster, leader = loaded()
     delete = delete_all(cluster, leader)
     some_turns(leader)
@@ -78,7 +78,7 @@ def test_a_put_behind_a_long_delete_is_answered_before_it_and_visible_after_it()
     assert [kv.mod_revision for kv in read.value.kvs] == [1 + KEYS + 2]
 
 
-def test_puts_in_the_same_batch_and_a_thousand_behind_it() -> None:
+def test_many_puts_behind_long_delete_complete_early() -> None:
     cluster, leader = loaded()
     before = cluster.put(leader, b"x")
     delete = delete_all(cluster, leader)
@@ -98,7 +98,7 @@ def test_puts_in_the_same_batch_and_a_thousand_behind_it() -> None:
     assert leader.core.machine.revision == base + 1503
 
 
-def test_followers_answer_their_own_puts_early_too() -> None:
+def test_follower_responds_early_to_its_own_puts() -> None:
     cluster, leader = loaded(3)
     follower = cluster.follower()
     delete_all(cluster, leader)
@@ -147,7 +147,7 @@ def test_followers_answer_their_own_puts_early_too() -> None:
     ],
     ids=["lease", "delete", "txn", "ignore", "alarm"],
 )
-def test_nothing_behind_an_uncertain_entry_is_answered_early(uncertain: Any) -> None:
+def test_no_early_response_behind_unpredictable_entry(uncertain: Any) -> None:
     cluster, leader = loaded()
     delete_all(cluster, leader)
     some_turns(leader)
@@ -161,7 +161,7 @@ def test_nothing_behind_an_uncertain_entry_is_answered_early(uncertain: Any) -> 
     assert not put.pending
 
 
-def test_puts_that_want_the_previous_pair_wait_but_hold_nobody_up() -> None:
+def test_put_with_prev_kv_waits_without_blocking_later_puts() -> None:
     cluster, leader = loaded()
     delete = delete_all(cluster, leader)
     some_turns(leader)
@@ -179,7 +179,7 @@ def test_puts_that_want_the_previous_pair_wait_but_hold_nobody_up() -> None:
     assert granted.error is None
 
 
-def test_an_alarm_that_is_up_ends_all_foresight() -> None:
+def test_active_alarm_disables_prediction() -> None:
     cluster, leader = loaded()
     alarm = rpc_pb2.AlarmRequest(
         action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc_pb2.NOSPACE
@@ -194,7 +194,7 @@ def test_an_alarm_that_is_up_ends_all_foresight() -> None:
     assert put.error == errors.NO_SPACE
 
 
-def test_revocation_and_expiry_of_leases_are_foreseen_with_all_their_revisions() -> None:
+def test_lease_revocation_and_expiry_revisions_are_predicted() -> None:
     cluster, leader = loaded(lease=7)
     for number in (8, 9):
         grant = rpc_pb2.LeaseGrantRequest(ID=number, TTL=60)
@@ -220,8 +220,8 @@ def test_revocation_and_expiry_of_leases_are_foreseen_with_all_their_revisions()
 
 
 @pytest.mark.patches
-def test_a_wrong_forecast_stops_the_member() -> None:
-    """The alarm that the assertion raises when the rule of what is certain has a hole."""
+def test_wrong_prediction_stops_the_member() -> None:
+    """A bug in the prediction rules must be caught when the entry is applied."""
     cluster, leader = loaded()
 
     def careless(entry: Entry, revision: int) -> Foreseen | None:
@@ -238,13 +238,14 @@ def test_a_wrong_forecast_stops_the_member() -> None:
 
 
 def states_at_early_answers(peer: Peer) -> list[int]:
-    """Has the peer answer first from now on; grows by its revision each time it does."""
+    """Enables responding before applying, and returns a list that records the state machine's
+    revision at each such response."""
     revisions: list[int] = []
     peer.core.applier.write_answers = lambda: revisions.append(peer.core.machine.revision)
     return revisions
 
 
-def test_a_put_alone_is_answered_first_and_applied_in_the_same_turn() -> None:
+def test_single_put_is_acknowledged_then_applied_in_the_same_iteration() -> None:
     cluster, leader = loaded()
     early = states_at_early_answers(leader)
     put = cluster.put(leader, b"x")
@@ -253,7 +254,7 @@ def test_a_put_alone_is_answered_first_and_applied_in_the_same_turn() -> None:
     assert put.value.revision == leader.core.machine.revision == 1 + KEYS + 1
 
 
-def test_what_depends_on_the_state_or_comes_with_many_is_applied_first() -> None:
+def test_state_dependent_entries_and_large_batches_are_applied_before_responding() -> None:
     cluster, leader = loaded()
     early = states_at_early_answers(leader)
     curious = cluster.command(
@@ -275,7 +276,7 @@ def test_what_depends_on_the_state_or_comes_with_many_is_applied_first() -> None
     assert not early
 
 
-def test_a_long_batch_is_committed_off_the_loop_and_seen_when_the_loop_hears_of_it() -> None:
+def test_long_batch_commits_in_a_thread_and_is_visible_after_the_loop_callback() -> None:
     cluster, leader = loaded()
     posted: list[Callable[[], None]] = []
     leader.core.applier.on_loop = posted.append
@@ -297,7 +298,7 @@ def test_a_long_batch_is_committed_off_the_loop_and_seen_when_the_loop_hears_of_
     assert not posted
 
 
-def test_a_member_that_stops_during_the_commit_ignores_its_end() -> None:
+def test_member_stopped_during_commit_ignores_its_completion() -> None:
     cluster, leader = loaded()
     posted: list[Callable[[], None]] = []
     leader.core.applier.on_loop = posted.append
@@ -313,7 +314,7 @@ def entry(index: int, size: int = 0) -> Entry:
     return Entry(index, 1, EntryKind.NORMAL, encode(CommandKind.PUT, index, payload))
 
 
-def test_what_is_foreseen_is_bounded_in_entries_and_bytes() -> None:
+def test_predictions_are_limited_by_entry_count_and_size() -> None:
     with patch("kvstore.store.node.early_answers.MAX_FORESEEN_ENTRIES", 10):
         foresight = Foresight()
         foresight.anchor(1, 1)
@@ -327,14 +328,14 @@ def test_what_is_foreseen_is_bounded_in_entries_and_bytes() -> None:
         assert len(foresight.look([entry(index, 400) for index in range(2, 30)])) == 3
 
 
-def test_foresight_does_not_jump_over_entries() -> None:
+def test_prediction_requires_consecutive_entries() -> None:
     foresight = Foresight()
     foresight.anchor(1, 1)
     with pytest.raises(AssertionError, match="entry 3 after 1"):
         foresight.look([entry(3)])
 
 
-def test_puts_are_only_foreseen_when_they_are_plain() -> None:
+def test_only_simple_puts_are_predicted() -> None:
     def seen(**fields: Any) -> Foreseen | None:
         payload = rpc_pb2.PutRequest(key=b"k", **fields).SerializeToString()
         return foresee(Entry(5, 1, EntryKind.NORMAL, encode(CommandKind.PUT, 3, payload)), 10)

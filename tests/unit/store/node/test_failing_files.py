@@ -1,4 +1,4 @@
-"""A file operation that fails at the wrong moment: the member ends, and the next start is sound."""
+"""Tests that a member stops when a critical file operation fails, and restarts cleanly."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ async def start_again(nodes: Nodes) -> Node:
 
 
 @on_loop
-async def test_past_the_exchange_of_the_store_there_is_no_way_back(tmp_path: Path) -> None:
-    """The new store is open, and the machine that is there reads the old one, which is closed."""
+async def test_failure_after_store_swap_stops_the_member(tmp_path: Path) -> None:
+    """At this point the new store is open, but the state machine still refers to the old, closed
+    one."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
@@ -44,7 +45,8 @@ async def test_past_the_exchange_of_the_store_there_is_no_way_back(tmp_path: Pat
             await node.defragment()
         reason = await node.wait_stopped()
         assert reason.kind is StopKind.DISK
-        # This failure ended it, and not the next write, on a store that is closed.
+        # The member stopped because of this failure, not because of a later write to the closed
+        # store.
         assert "passing swap.reopened failed" in reason.message
         await node.stop()
         node = await start_again(nodes)
@@ -52,7 +54,7 @@ async def test_past_the_exchange_of_the_store_there_is_no_way_back(tmp_path: Pat
 
 
 @on_loop
-async def test_a_defragmentation_that_fails_before_is_only_refused(tmp_path: Path) -> None:
+async def test_defragmentation_failure_before_swap_only_fails_the_request(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         arm("store.after_copy=enospc:1")
@@ -64,10 +66,11 @@ async def test_a_defragmentation_that_fails_before_is_only_refused(tmp_path: Pat
 
 
 @on_loop
-async def test_a_disk_that_is_full_while_the_store_is_rebuilt_is_no_lost_member(
+async def test_full_disk_during_store_rebuild_is_recoverable(
     tmp_path: Path,
 ) -> None:
-    """It said that snapshot and log do not fit together, and to remove the member."""
+    """Regression test: the error reported a mismatch between snapshot and log, and advised removing
+    the member."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
@@ -87,7 +90,7 @@ async def test_a_disk_that_is_full_while_the_store_is_rebuilt_is_no_lost_member(
     [("", "rebuilt at the next start"), ("store.set_aside=eio:1", "moved away (")],
 )
 @on_loop
-async def test_a_member_whose_store_is_damaged_ends_whether_or_not_it_can_be_moved(
+async def test_corrupt_store_stops_the_member_even_if_it_cannot_be_moved(
     tmp_path: Path, fault: str, said: str
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -99,7 +102,7 @@ async def test_a_member_whose_store_is_damaged_ends_whether_or_not_it_can_be_mov
         reason = await node.wait_stopped()
         assert reason.kind is StopKind.STORE
         assert said in reason.message
-        assert not node.running.snapshots.due(), "it would copy the damage"
+        assert not node.running.snapshots.due(), "a snapshot would copy the corruption"
         await node.stop()
         faults.install(None)
         node = await start_again(nodes)
@@ -107,10 +110,10 @@ async def test_a_member_whose_store_is_damaged_ends_whether_or_not_it_can_be_mov
 
 
 @on_loop
-async def test_damage_that_was_copied_into_a_snapshot_is_not_taken_for_the_truth(
+async def test_corruption_copied_into_a_snapshot_is_detected(
     tmp_path: Path,
 ) -> None:
-    """Nobody had read the record, and the file of the snapshot is as it was written."""
+    """The corrupt record was never read, and the snapshot file itself is intact."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         for number in range(100):
@@ -136,8 +139,8 @@ async def test_damage_that_was_copied_into_a_snapshot_is_not_taken_for_the_truth
 
 
 @on_loop
-async def test_a_store_is_not_given_up_because_its_mark_cannot_be_written(tmp_path: Path) -> None:
-    """It may be the only witness of what the log has lost."""
+async def test_store_is_retained_when_its_marker_cannot_be_written(tmp_path: Path) -> None:
+    """The store may be the only evidence that the log has lost entries."""
     async with running(tmp_path, "a") as nodes:
         await put(nodes.by_name["a"], b"k", b"1")
         await nodes.by_name["a"].stop()
@@ -150,10 +153,10 @@ async def test_a_store_is_not_given_up_because_its_mark_cannot_be_written(tmp_pa
 
 
 @on_loop
-async def test_a_snapshot_that_cannot_be_installed_takes_nothing_from_the_member(
+async def test_failed_snapshot_installation_preserves_existing_data(
     tmp_path: Path,
 ) -> None:
-    """The log was given up for it first, and the member had nothing left to start from."""
+    """Regression test: the log was discarded first, which left the member unable to restart."""
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)

@@ -1,4 +1,4 @@
-"""The leader turns a feature on once every member has said that it knows it."""
+"""Tests that the leader enables a feature only after every member reports support for it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_loop
-async def test_a_feature_waits_for_the_last_member(
+async def test_feature_is_enabled_only_when_all_members_support_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -45,7 +45,7 @@ async def test_a_feature_waits_for_the_last_member(
 
 
 @on_loop
-async def test_an_entry_of_an_unknown_kind_ends_the_member_with_a_sentence(tmp_path: Path) -> None:
+async def test_entry_of_unknown_kind_stops_the_member_with_an_explanation(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
         leader.write(99, b"", lambda *_answer: None)

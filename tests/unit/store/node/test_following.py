@@ -1,4 +1,4 @@
-"""Who feeds whom among learners."""
+"""Tests for the replication tree of learners."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvstore.store.node.following import source_of
 from kvstore.store.node.limits import LEARNERS_FED
 
 
-def test_the_leader_and_every_learner_feed_ten_and_all_get_their_entries_from_the_leader() -> None:
+def test_relay_tree_has_limited_fanout_and_is_rooted_at_the_leader() -> None:
     learners = [1000 + 7 * number for number in range(500)]
     sources = {learner: source_of(learner, learners) for learner in learners}
     assert max(Counter(sources.values()).values()) == LEARNERS_FED
@@ -20,5 +20,5 @@ def test_the_leader_and_every_learner_feed_ten_and_all_get_their_entries_from_th
         assert steps <= 3
 
 
-def test_who_is_no_learner_is_fed_by_the_leader() -> None:
+def test_voter_replicates_directly_from_the_leader() -> None:
     assert source_of(1, [2, 3]) == source_of(1, []) == 0

@@ -1,4 +1,4 @@
-"""Members that come with an empty disk: who may begin, who is refused, and who has to wait."""
+"""Tests for members with an empty data directory, which either start, wait or are rejected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .on_loop import on_leaping_loop, on_loop
 
 
 class Begun:
-    """A node that is about to begin; it may have to wait for others."""
+    """A node that starts in the background, because it may have to wait for other members."""
 
     def __init__(self, nodes: Nodes, name: str, *names: str, **more: Any) -> None:
         self.node = Node(nodes.config(name, nodes.urls(*names), **more), network=nodes.network)
@@ -40,7 +40,7 @@ class Begun:
 
 
 async def published(nodes: Nodes, name: str) -> None:
-    """Everybody knows that this member has run."""
+    """Waits until every member knows that the named member has started."""
     member_id = nodes.by_name[name].member_id
     await until(
         lambda: all(node.machine.members[member_id].client_urls for node in nodes.by_name.values())
@@ -56,11 +56,11 @@ def lose_disk(nodes: Nodes, name: str) -> None:
     shutil.rmtree(nodes.directory / name)
 
 
-# ---- new clusters -----------------------------------------------------------------------------
+# New clusters
 
 
 @on_loop
-async def test_a_founder_waits_until_a_majority_says_that_it_has_no_data(tmp_path: Path) -> None:
+async def test_initial_member_waits_until_a_majority_reports_no_data(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     founders = tuple("abcde")
     async with Begun(nodes, "a", *founders) as a, Begun(nodes, "b", *founders) as b:
@@ -76,7 +76,9 @@ async def test_a_founder_waits_until_a_majority_says_that_it_has_no_data(tmp_pat
 
 
 @on_loop
-async def test_a_new_cluster_does_not_wait_for_its_first_election(tmp_path: Path) -> None:
+async def test_new_cluster_elects_a_leader_without_waiting_for_the_election_timeout(
+    tmp_path: Path,
+) -> None:
     nodes = Nodes(tmp_path, election_ms=60_000)
     await asyncio.gather(*(nodes.start(name, nodes.urls(*"abc")) for name in "abc"))
     await within(5, nodes.leader())
@@ -84,7 +86,7 @@ async def test_a_new_cluster_does_not_wait_for_its_first_election(tmp_path: Path
 
 
 @on_loop
-async def test_a_founder_that_waits_can_be_told_to_end_and_begins_later(tmp_path: Path) -> None:
+async def test_waiting_initial_member_can_be_stopped_and_started_later(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     async with Begun(nodes, "a", "a", "b"):
         await until(lambda: "http://a:2380" in nodes.network.waiting)
@@ -95,7 +97,7 @@ async def test_a_founder_that_waits_can_be_told_to_end_and_begins_later(tmp_path
 
 
 @on_loop
-async def test_one_that_comes_late_is_let_in_by_the_leader(tmp_path: Path) -> None:
+async def test_leader_admits_a_late_initial_member(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
@@ -105,14 +107,14 @@ async def test_one_that_comes_late_is_let_in_by_the_leader(tmp_path: Path) -> No
         late = await within(5, nodes.start("c", nodes.urls(*"abc")))
         hard_state = late.running.opened.start.hard_state
         assert hard_state.term >= term
-        assert hard_state.vote == late.member_id, "in that term it may have voted for somebody"
+        assert hard_state.vote == late.member_id, "it may already have voted in that term"
         assert (await get(late, b"k")).count == 1
         await nodes.stop_all()
 
 
 @on_loop
-async def test_who_had_no_entry_yet_counts_as_empty(tmp_path: Path) -> None:
-    """Else the loss of one machine in the first moments could leave the others waiting for ever."""
+async def test_member_without_log_entries_is_treated_as_empty(tmp_path: Path) -> None:
+    """Otherwise, losing one host right after bootstrap could block the others indefinitely."""
     nodes = Nodes(tmp_path)
     async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
@@ -128,7 +130,7 @@ async def test_who_had_no_entry_yet_counts_as_empty(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_founders_of_different_clusters_do_not_count_for_each_other(
+async def test_initial_members_of_different_clusters_do_not_form_a_majority(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     nodes = Nodes(tmp_path)
@@ -142,7 +144,7 @@ async def test_founders_of_different_clusters_do_not_count_for_each_other(
 
 
 @on_leaping_loop
-async def test_a_new_cluster_waits_until_the_old_one_has_left_its_addresses(
+async def test_new_cluster_waits_until_the_old_one_releases_its_addresses(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = Nodes(tmp_path / "old")
@@ -154,7 +156,7 @@ async def test_a_new_cluster_waits_until_the_old_one_has_left_its_addresses(
         await old.by_name.pop(name).stop()
         starts.append(asyncio.ensure_future(new.start(name, new.urls(*"abc"))))
         await asyncio.sleep(15)
-    # The old cluster could be their own, restored from a backup.
+    # The old cluster could be the same cluster, restored from a backup.
     assert not any(start.done() for start in starts)
     assert "in another cluster: c." in caplog.text
     assert "member replace" in caplog.text
@@ -164,12 +166,14 @@ async def test_a_new_cluster_waits_until_the_old_one_has_left_its_addresses(
     await new.stop_all()
 
 
-# ---- lost disks -------------------------------------------------------------------------------
+# Lost disks
 
 
 @on_loop
-async def test_a_lost_disk_does_not_cost_what_a_lagging_member_lacks(tmp_path: Path) -> None:
-    """Only `a` has the write, and comes back last."""
+async def test_lost_disk_and_lagging_member_do_not_lose_an_acknowledged_write(
+    tmp_path: Path,
+) -> None:
+    """Only `a` still has the write, and it restarts last."""
     nodes = Nodes(tmp_path)
     await nodes.start_all("a", "b", "c")
     for name in "abc":
@@ -182,7 +186,7 @@ async def test_a_lost_disk_does_not_cost_what_a_lagging_member_lacks(tmp_path: P
     nodes.by_name.clear()
     async with Begun(nodes, "b", *"abc") as b:
         await asyncio.sleep(1)
-        assert not b.start.done(), "nobody has answered"
+        assert not b.start.done(), "no member has responded"
         c = await nodes.start("c", nodes.urls(*"abc"))
         assert c.member_id == away.member_id
         with pytest.raises(NotAMember, match=r"has run in this cluster before.*member replace"):
@@ -195,8 +199,9 @@ async def test_a_lost_disk_does_not_cost_what_a_lagging_member_lacks(tmp_path: P
 
 
 @on_loop
-async def test_who_never_published_its_addresses_may_have_run_all_the_same(tmp_path: Path) -> None:
-    """`--advertise-client-urls` cannot be empty, but a disk can be lost before they are known."""
+async def test_member_with_unpublished_client_urls_may_still_have_started(tmp_path: Path) -> None:
+    """`--advertise-client-urls` cannot be empty, but a disk can be lost before the URLs are
+    published."""
     async with running(tmp_path, "a", "b", "c", advertise_client_urls=()) as nodes:
         leader = await nodes.leader()
         lost, other = (node for node in nodes.by_name.values() if node is not leader)
@@ -204,7 +209,7 @@ async def test_who_never_published_its_addresses_may_have_run_all_the_same(tmp_p
         name = lost.config.name
         await lost.stop()
         lose_disk(nodes, name)
-        # The leader has heard of it.
+        # The leader has received messages from it.
         with pytest.raises(NotAMember, match="has run in this cluster before"):
             await within(5, nodes.start(name, nodes.urls(*"abc")))
         await leader.stop()
@@ -212,7 +217,7 @@ async def test_who_never_published_its_addresses_may_have_run_all_the_same(tmp_p
         del nodes.by_name[leader.config.name]
         async with Begun(nodes, name, *"abc") as back:
             await asyncio.sleep(1)
-            assert not back.start.done(), "nobody can say what it has promised"
+            assert not back.start.done(), "no member knows which votes it has cast"
             await until(lambda: "a leader to confirm" in back.node.waits_for)
             again = await nodes.start(leader.config.name, nodes.urls(*"abc"))
             await within(10, back.start)
@@ -224,7 +229,7 @@ async def test_who_never_published_its_addresses_may_have_run_all_the_same(tmp_p
 
 
 @on_loop
-async def test_a_lost_disk_and_a_founder_that_never_ran_wait_for_who_has_data(
+async def test_wiped_member_and_unstarted_member_wait_for_the_member_with_data(
     tmp_path: Path,
 ) -> None:
     nodes = Nodes(tmp_path)
@@ -239,12 +244,12 @@ async def test_a_lost_disk_and_a_founder_that_never_ran_wait_for_who_has_data(
             assert not c.start.done()
             assert again.start.done() == bool(
                 a.node.machine.members[b.node.member_id].client_urls
-            ), "it is refused if it is known to have run"
+            ), "it is rejected if it is known to have started"
         await a.node.stop()
 
 
 @on_loop
-async def test_who_joined_and_lost_its_disk_is_refused_by_those_that_lag_too(
+async def test_lagging_members_also_reject_a_joined_member_that_lost_its_disk(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", strict_reconfig_check=False) as nodes:
@@ -255,7 +260,7 @@ async def test_who_joined_and_lost_its_disk_is_refused_by_those_that_lag_too(
         joined = await within(10, nodes.start("c", nodes.urls(*"abc"), **existing))
         await until(lambda: lagging.joined and len(lagging.machine.members) == 3)
         nodes.network.isolate(lagging.member_id)
-        # Nothing of the newcomer's own word reaches who is cut off, unless it came before.
+        # The partitioned member receives nothing more from the new member.
         await until(lambda: leader.machine.members[joined.member_id].client_urls)
         await joined.stop()
         lose_disk(nodes, "c")
@@ -265,7 +270,7 @@ async def test_who_joined_and_lost_its_disk_is_refused_by_those_that_lag_too(
 
 
 @on_loop
-async def test_a_founder_that_was_removed_before_it_ran_is_told_so(tmp_path: Path) -> None:
+async def test_initial_member_removed_before_its_first_start_is_rejected(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, strict_reconfig_check=False)
     async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
@@ -278,8 +283,8 @@ async def test_a_founder_that_was_removed_before_it_ran_is_told_so(tmp_path: Pat
 
 
 @on_loop
-async def test_that_there_were_entries_is_forgotten_with_them(tmp_path: Path) -> None:
-    """Two that wait must not go on telling each other of data that nobody has any more."""
+async def test_cluster_bootstraps_again_after_all_data_is_lost(tmp_path: Path) -> None:
+    """Two waiting members must not keep reporting to each other data that no member has anymore."""
     nodes = Nodes(tmp_path, advertise_client_urls=())
     async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
@@ -304,7 +309,7 @@ NEWCOMER = 4
 
 
 class Told:
-    """A network on which each member has one answer."""
+    """A fake network that returns a fixed response for each member."""
 
     def __init__(self, **answers: Cluster) -> None:
         self.answers = answers
@@ -322,7 +327,7 @@ def let_in(term: int, leader: int = 0, voters: tuple[Member, ...] = VOTERS) -> C
 
 
 @on_leaping_loop
-async def test_without_a_leader_half_of_the_voters_have_to_agree_on_who_votes(
+async def test_joining_without_a_leader_requires_half_of_the_voters_to_agree_on_the_voter_set(
     tmp_path: Path,
 ) -> None:
     config = Nodes(tmp_path).config("n4", {"n4": VOTERS[-1].peer_urls})
@@ -343,11 +348,11 @@ async def test_without_a_leader_half_of_the_voters_have_to_agree_on_who_votes(
             await join(**answers)
 
 
-# ---- first versions ---------------------------------------------------------------------------
+# Compatibility with older versions
 
 
 @on_loop
-async def test_members_that_tell_nothing_but_the_members_are_believed(tmp_path: Path) -> None:
+async def test_responses_with_only_a_member_list_are_accepted(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path)
     nodes.network.old.update(("http://a:2380", "http://b:2380"))
     async with Begun(nodes, "a", *"abc") as a, Begun(nodes, "b", *"abc") as b:
@@ -362,11 +367,11 @@ async def test_members_that_tell_nothing_but_the_members_are_believed(tmp_path: 
         await nodes.stop_all()
 
 
-# ---- the warning ------------------------------------------------------------------------------
+# Warning about unstarted members
 
 
 @on_leaping_loop
-async def test_the_leader_warns_until_all_founders_have_run(
+async def test_leader_warns_until_all_initial_members_have_started(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.admission.UNSEEN_FOUNDERS_TOLD_S", 30)
@@ -390,11 +395,11 @@ async def test_the_leader_warns_until_all_founders_have_run(
     await nodes.stop_all()
 
 
-# ---- --force-new-cluster ----------------------------------------------------------------------
+# --force-new-cluster
 
 
 @on_loop
-async def test_the_flag_is_ignored_while_the_others_have_a_leader(
+async def test_force_new_cluster_is_ignored_while_the_other_members_have_a_leader(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -405,7 +410,7 @@ async def test_the_flag_is_ignored_while_the_others_have_a_leader(
         assert len(back.machine.members) == 3
         told = await nodes.network.fetch_cluster("http://a:2380", WHO_LEADS)
         assert told.place == Place(Standing.UNDECIDED, back.term, back.leader_id)
-    # It is still there after a power cut, and this one is the first to be back.
+    # The flag is still set after a power failure, and this member restarts first.
     again = await Nodes(tmp_path).start("a", nodes.urls(*"abc"), force_new_cluster=True)
     assert "already used at an earlier start" in caplog.text
     assert len(again.machine.members) == 3
@@ -413,7 +418,9 @@ async def test_the_flag_is_ignored_while_the_others_have_a_leader(
 
 
 @on_loop
-async def test_the_flag_rests_until_there_was_a_start_without_it(tmp_path: Path) -> None:
+async def test_force_new_cluster_takes_effect_again_only_after_a_start_without_it(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         await put(await nodes.leader(), b"k")
     nodes = Nodes(tmp_path)
@@ -429,7 +436,7 @@ async def test_the_flag_rests_until_there_was_a_start_without_it(tmp_path: Path)
         await alone.stop()
 
 
-def test_what_later_versions_tell_decides_nothing() -> None:
+def test_unknown_join_status_is_read_as_undecided() -> None:
     from kvstore.store.peers.wire import read_cluster
 
     told = read_cluster([7, [], 99, 3, 0]).place

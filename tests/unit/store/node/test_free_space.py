@@ -1,4 +1,5 @@
-"""Members whose disks run full or hang: the others go on, and they come back by themselves."""
+"""Tests that a cluster tolerates a member with a full or stalled disk, and that the member recovers
+automatically."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ def empty(node: Node) -> None:
 
 
 async def refusal(node: Node) -> EtcdError | None:
-    """How a put that a client asks for ends."""
+    """Performs a put as a client would, and returns its error, if any."""
     try:
         if node.over_quota(300):
             return errors.NO_SPACE
@@ -60,7 +61,9 @@ def iter_revision(view):
 
 @on_loop
 @pytest.mark.parametrize("leads", [True, False])
-async def test_the_others_go_on_without_a_member_that_is_short(tmp_path: Path, leads: bool) -> None:
+async def test_cluster_continues_without_a_member_that_is_low_on_space(
+    tmp_path: Path, leads: bool
+) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         short = leader if leads else next(n for n in nodes.by_name.values() if n is not leader)
@@ -73,7 +76,7 @@ async def test_the_others_go_on_without_a_member_that_is_short(tmp_path: Path, l
             assert await refusal(node) is None
             assert await refusal(node) is None
             assert not node.alarms()
-        # Its clients are told to go elsewhere; what may be old is served.
+        # Its clients get an error that makes them fail over. Serializable reads are still served.
         assert await refusal(short) == errors.STANDS_ASIDE
         with pytest.raises(EtcdError, match="stands aside"):
             await read(short, linearizable=True)
@@ -81,8 +84,8 @@ async def test_the_others_go_on_without_a_member_that_is_short(tmp_path: Path, l
         assert short.status().errors == [errors.STANDS_ASIDE.message]
         applied = short.running.core.raft.last_index
         await put(others[0], b"more")
-        assert short.running.core.raft.last_index == applied, "it took an entry"
-        # A little more is not enough; then it is back without anybody's help.
+        assert short.running.core.raft.last_index == applied, "the fenced member appended an entry"
+        # Slightly more space is not enough. With enough space, it rejoins automatically.
         free(short, MIN_FREE_DISK_BYTES + 1)
         await asyncio.sleep(0.2)
         assert short.stands_aside
@@ -93,8 +96,9 @@ async def test_the_others_go_on_without_a_member_that_is_short(tmp_path: Path, l
 
 
 @on_loop
-async def test_it_votes_when_the_leader_is_lost(tmp_path: Path) -> None:
-    """Then it is needed: what adds data is refused, but there is a leader and reads go on."""
+async def test_fenced_member_votes_when_the_leader_is_lost(tmp_path: Path) -> None:
+    """The quorum then needs it: writes that add data are rejected, but there is a leader and reads
+    succeed."""
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         short, other = (node for node in nodes.by_name.values() if node is not leader)
@@ -115,7 +119,7 @@ async def test_it_votes_when_the_leader_is_lost(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_it_takes_part_while_the_others_cannot_reach_each_other(tmp_path: Path) -> None:
+async def test_fenced_member_rejoins_while_the_others_are_partitioned(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         short, other = (node for node in nodes.by_name.values() if node is not leader)
@@ -133,7 +137,7 @@ async def test_it_takes_part_while_the_others_cannot_reach_each_other(tmp_path: 
 
 
 @on_loop
-async def test_the_only_member_refuses_writes_until_there_is_space(tmp_path: Path) -> None:
+async def test_single_member_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
@@ -148,7 +152,7 @@ async def test_the_only_member_refuses_writes_until_there_is_space(tmp_path: Pat
 
 
 @on_loop
-async def test_two_of_three_are_short_at_once(tmp_path: Path) -> None:
+async def test_two_of_three_members_are_low_on_space(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         everybody = list(nodes.by_name.values())
         for node in everybody[:2]:
@@ -165,10 +169,10 @@ async def test_two_of_three_are_short_at_once(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_the_disk_of_the_log_counts_too(
+async def test_free_space_on_the_wal_disk_is_checked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    log_dir = tmp_path / "disk of the log"
+    log_dir = tmp_path / "wal disk"
     space = {log_dir: ENOUGH_FREE_DISK_BYTES}
     monkeypatch.setattr(
         "kvstore.store.storage.disk.OsDisk.free_bytes",
@@ -187,15 +191,15 @@ async def test_the_disk_of_the_log_counts_too(
         assert await refusal(node) is None
 
 
-# ---- disks that hang
+# Stalled disks
 
 
 QUICK = {"heartbeat_ms": 20, "election_ms": 200}
-"""A disk hangs after a second."""
+"""Settings with which a disk is considered stalled after one second."""
 
 
 def hang(node: Node) -> Callable[[], None]:
-    """The log of this member takes no more; returns what lets it go on."""
+    """Blocks the member's WAL writes and returns a function that unblocks them."""
     over = threading.Event()
     node.running.loop.disk.submit(over.wait, lambda _value, _error: None)
     return over.set
@@ -203,7 +207,7 @@ def hang(node: Node) -> Callable[[], None]:
 
 @on_loop
 @pytest.mark.parametrize("leads", [True, False])
-async def test_the_others_go_on_without_a_member_whose_disk_hangs(
+async def test_cluster_continues_without_a_member_with_a_stalled_disk(
     tmp_path: Path, leads: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
@@ -226,7 +230,7 @@ async def test_the_others_go_on_without_a_member_whose_disk_hangs(
             assert hung.status().errors == [errors.DISK_HANGS.message]
             held = hung.running.core.raft.last_index
             await put(others[0], b"more")
-            assert hung.running.core.raft.last_index == held, "it took an entry"
+            assert hung.running.core.raft.last_index == held, "the fenced member appended an entry"
         finally:
             goes_on()
         await until(lambda: not hung.stands_aside and hung.leader_id)
@@ -236,7 +240,7 @@ async def test_the_others_go_on_without_a_member_whose_disk_hangs(
 
 
 @on_loop
-async def test_the_only_member_reads_while_its_disk_hangs(tmp_path: Path) -> None:
+async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **QUICK) as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
@@ -249,20 +253,20 @@ async def test_the_only_member_reads_while_its_disk_hangs(tmp_path: Path) -> Non
             assert node.is_leader
         finally:
             goes_on()
-        assert await waiting == node.revision, "what was under way is carried out"
+        assert await waiting == node.revision, "the in-flight write must complete"
         await until(lambda: not node.disk_problem)
         assert await refusal(node) is None
 
 
 @on_loop
-async def test_a_disk_that_does_not_even_say_what_is_free_hangs(tmp_path: Path) -> None:
+async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
         leader = await nodes.leader()
         over = threading.Event()
         leader.running.free_disk_bytes = lambda: over.wait() and ENOUGH_FREE_DISK_BYTES
         try:
             await until(lambda: leader.stands_aside)
-            assert leader.free_disk_bytes() > 0, "whoever wants to know waits for nobody"
+            assert leader.free_disk_bytes() > 0, "reading the free space must not block"
         finally:
             over.set()
         await until(lambda: not leader.stands_aside and leader.leader_id)
@@ -270,7 +274,7 @@ async def test_a_disk_that_does_not_even_say_what_is_free_hangs(tmp_path: Path) 
 
 
 @on_loop
-async def test_a_member_ends_though_its_disk_hangs(tmp_path: Path) -> None:
+async def test_member_stops_even_if_its_disk_is_stalled(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **QUICK) as nodes:
         node = nodes.by_name.pop("a")
         goes_on = hang(node)

@@ -1,4 +1,4 @@
-"""Requests that touch very many keys, on real files: nothing waits that need not."""
+"""Tests, on real files, that requests for many keys do not block other requests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def load(node: Node) -> None:
 
 
 @on_loop
-async def test_a_long_delete_is_committed_in_a_thread_and_puts_go_on(tmp_path: Path) -> None:
+async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Path) -> None:
     small = (
         patch("kvstore.store.machine.draft.SLICE_DELETES", 2),
         patch("kvstore.store.machine.draft.CHANGES_MAX", 100),
@@ -60,7 +60,7 @@ async def test_a_long_delete_is_committed_in_a_thread_and_puts_go_on(tmp_path: P
 
 
 @on_loop
-async def test_a_large_answer_is_put_together_elsewhere_and_is_the_same(tmp_path: Path) -> None:
+async def test_large_response_built_in_a_thread_is_identical(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await load(node)
@@ -76,8 +76,9 @@ async def test_a_large_answer_is_put_together_elsewhere_and_is_the_same(tmp_path
 
 @pytest.mark.patches
 @on_loop
-async def test_turns_do_not_multiply_while_there_is_work(tmp_path: Path) -> None:
-    """Each write to disk takes a turn out of order; only one more may ever be scheduled."""
+async def test_loop_iterations_do_not_accumulate_under_load(tmp_path: Path) -> None:
+    """Each disk write runs an extra iteration, but at most one further iteration may be
+    scheduled."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         loop = node.running.loop

@@ -1,4 +1,4 @@
-"""Hashes stay as they are while the data does: over a compaction and over a restart."""
+"""Tests that hashes of unchanged data are stable across compactions and restarts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .on_loop import on_loop
 
 
 async def three_versions(nodes: Nodes) -> tuple[list[Node], int]:
-    """The members, and a revision at which each key has one version too many."""
+    """Writes three versions of each key, and returns the members and the last revision."""
     members = list(nodes.by_name.values())
     for number in range(30):
         revision = await put(members[0], b"%d" % (number % 10))
@@ -36,7 +36,7 @@ async def swept(members: list[Node]) -> None:
 
 
 @on_loop
-async def test_who_asked_one_member_hears_the_same_of_all_after_another_compacted(
+async def test_requested_hash_is_the_same_on_all_members_after_compaction(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -56,7 +56,7 @@ async def test_who_asked_one_member_hears_the_same_of_all_after_another_compacte
 
 
 @on_loop
-async def test_members_that_nobody_asked_answer_alike_too(tmp_path: Path) -> None:
+async def test_members_agree_on_a_hash_first_requested_after_compaction(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members, revision = await three_versions(nodes)
         await compact(members[1], revision)
@@ -66,7 +66,9 @@ async def test_members_that_nobody_asked_answer_alike_too(tmp_path: Path) -> Non
 
 
 @on_loop
-async def test_an_older_member_is_asked_nothing_and_not_accused(tmp_path: Path) -> None:
+async def test_older_member_without_the_hash_method_raises_no_corruption_alarm(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members, revision = await three_versions(nodes)
         leader = await nodes.leader()
@@ -86,7 +88,7 @@ async def test_an_older_member_is_asked_nothing_and_not_accused(tmp_path: Path) 
 
 
 @on_loop
-async def test_the_hash_of_the_whole_state_outlives_a_restart(tmp_path: Path) -> None:
+async def test_hash_of_the_entire_state_is_stable_across_restarts(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await put(node, b"x", lease=await grant(node, 600))

@@ -1,4 +1,4 @@
-"""Logs whose writes never end: who leads then, and how much stays in memory meanwhile."""
+"""Tests for leadership and memory use while WAL writes are stalled."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from raft.limits import INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
 from .cluster import Cluster, Peer
 
 SLACK_BYTES = 2 << 20
-"""A batch may pass a bound that is not reached yet."""
+"""Tolerance, because the last batch accepted below a limit may exceed it."""
 
 
 def beyond_the_disk(peer: Peer) -> int:
-    """Bytes of entries that only the memory of this member has."""
+    """Returns the total size of the member's entries that are not persisted yet."""
     log = peer.core.raft._state.log
     return sum(len(entry.data) for entry in log._entries[log.stable - log.base_index :])
 
@@ -23,7 +23,7 @@ def others(cluster: Cluster, peer: Peer) -> list[Peer]:
     return [each for each in cluster.peers.values() if each is not peer]
 
 
-def test_a_leader_whose_disk_hangs_hands_over_and_catches_up_later() -> None:
+def test_leader_with_stalled_disk_transfers_leadership_and_catches_up_later() -> None:
     cluster = Cluster()
     hung = cluster.elect()
     one, two = others(cluster, hung)
@@ -32,8 +32,12 @@ def test_a_leader_whose_disk_hangs_hands_over_and_catches_up_later() -> None:
     for number in range(100):
         outcomes.append(cluster.put((one, two)[number % 2], b"k%d" % number))
         cluster.tick()
-        assert hung.core.is_leader == (number < 50), "five election timeouts after the first write"
-    assert all(outcome.error is None for outcome in outcomes), "clients of the others noticed"
+        assert hung.core.is_leader == (number < 50), (
+            "must step down five election timeouts after the first write"
+        )
+    assert all(outcome.error is None for outcome in outcomes), (
+        "writes through the other members failed"
+    )
     hung.slow_disk = False
     hung.finish_write()
     cluster.tick(30)
@@ -41,7 +45,7 @@ def test_a_leader_whose_disk_hangs_hands_over_and_catches_up_later() -> None:
     assert hung.core.machine.revision == one.core.machine.revision == 101
 
 
-def test_a_disk_that_is_slow_now_and_then_costs_no_leader() -> None:
+def test_intermittently_slow_disk_causes_no_leader_change() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     for _ in range(5):
@@ -57,7 +61,7 @@ def test_a_disk_that_is_slow_now_and_then_costs_no_leader() -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_what_only_memory_has_is_bounded_by_its_bytes(leads: bool) -> None:
+def test_unpersisted_entries_are_limited_by_size(leads: bool) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     hung = leader if leads else others(cluster, leader)[0]
@@ -74,8 +78,8 @@ def test_what_only_memory_has_is_bounded_by_its_bytes(leads: bool) -> None:
     assert bound / 2 < most < bound + SLACK_BYTES
 
 
-def test_requests_that_wait_are_bounded_by_their_bytes() -> None:
-    """The member that was asked cannot apply what the others commit."""
+def test_pending_requests_are_limited_by_size() -> None:
+    """The member that received the requests cannot apply what the other members commit."""
     cluster = Cluster()
     hung = others(cluster, cluster.elect())[0]
     cluster.settle()
@@ -89,4 +93,4 @@ def test_requests_that_wait_are_bounded_by_their_bytes() -> None:
     assert len(outcomes) > 100
     cluster.tick(80)
     assert not any(outcome.pending for outcome in outcomes)
-    assert cluster.put(hung, b"k").pending, "there is room again"
+    assert cluster.put(hung, b"k").pending, "capacity must be available again"

@@ -1,4 +1,4 @@
-"""Snapshots that a member receives: what it can do meanwhile, and what it has afterwards."""
+"""Tests for a member's behavior during and after the installation of a snapshot."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 async def leave_one_behind(nodes: Nodes) -> tuple[Node, str]:
-    """The leader, and the name of a stopped member that needs a snapshot from it."""
+    """Returns the leader and the name of a stopped member that needs a snapshot to catch up."""
     leader = await nodes.leader()
     behind = next(node for node in nodes.by_name.values() if node is not leader)
     await behind.stop()
@@ -41,10 +41,10 @@ async def leave_one_behind(nodes: Nodes) -> tuple[Node, str]:
 
 
 @on_loop
-async def test_a_member_votes_while_it_unpacks_a_snapshot(
+async def test_member_votes_while_extracting_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of a large store that takes minutes, and the cluster may need this vote."""
+    """Extracting a large store takes minutes, during which the cluster may need this vote."""
     begun, go_on = threading.Event(), threading.Event()
     extract = MemberFiles.extract_store
 
@@ -59,7 +59,7 @@ async def test_a_member_votes_while_it_unpacks_a_snapshot(
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         try:
             await until(begun.is_set)
-            # Not by `stop`: the old leader would hand over, and vote.
+            # Avoid `stop`, because the old leader would transfer leadership and vote.
             await nodes.by_name.pop(old.config.name).running.end(clean=False)
             new = await nodes.leader()
             assert new is not back
@@ -71,10 +71,11 @@ async def test_a_member_votes_while_it_unpacks_a_snapshot(
 
 
 @on_loop
-async def test_a_snapshot_for_which_there_is_no_room_does_not_end_the_member(
+async def test_snapshot_that_exceeds_free_space_does_not_stop_the_member(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It came again after each start, filled the disk once more, and ended the member again."""
+    """Regression test: the snapshot was resent after each restart, filled the disk and stopped the
+    member again."""
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         leader, name = await leave_one_behind(nodes)
         faults.arm(faults.parse("rebuild.piece=enospc:1"))
@@ -87,7 +88,7 @@ async def test_a_snapshot_for_which_there_is_no_room_does_not_end_the_member(
 
 @pytest.mark.parametrize("damaged", [0, 1])
 @on_loop
-async def test_after_an_installation_one_damaged_snapshot_and_a_power_loss_cost_nothing(
+async def test_member_survives_one_corrupt_snapshot_and_power_loss_after_installation(
     tmp_path: Path, damaged: int
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -106,7 +107,7 @@ async def test_after_an_installation_one_damaged_snapshot_and_a_power_loss_cost_
 
 @pytest.mark.parametrize("damaged", [0, 1])
 @on_loop
-async def test_the_only_member_of_a_young_cluster_survives_the_same(
+async def test_new_single_member_cluster_survives_one_corrupt_snapshot_and_power_loss(
     tmp_path: Path, damaged: int
 ) -> None:
     async with running(tmp_path, "a") as nodes:

@@ -1,4 +1,4 @@
-"""The number of keys stays right while they are counted, and afterwards."""
+"""Tests that the key count is correct during and after the initial scan."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def counted(node: Node) -> int:
 
 
 @on_leaping_loop
-async def test_counted_once_then_told_by_changes(tmp_path: Path) -> None:
+async def test_keys_are_scanned_once_and_then_tracked_incrementally(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         lease = await grant(node, 60)

@@ -1,4 +1,5 @@
-"""The loop that leaps: deadlines in order and at their time, and none while a thread works."""
+"""Tests that the time-skipping event loop fires timers in order, and skips no time while a thread
+is busy."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ def run(test: object) -> None:
         runner.run(test)  # type: ignore[arg-type]
 
 
-def test_an_hour_passes_at_once() -> None:
+def test_an_hour_passes_instantly() -> None:
     async def go() -> None:
         loop = asyncio.get_running_loop()
         began, really, order = loop.time(), time.monotonic(), []
@@ -27,7 +28,7 @@ def test_an_hour_passes_at_once() -> None:
     run(go())
 
 
-def test_no_deadline_overtakes_a_thread() -> None:
+def test_time_is_not_skipped_while_a_thread_is_busy() -> None:
     async def go() -> None:
         loop = asyncio.get_running_loop()
         worker = LeapingHost().worker("test")

@@ -1,4 +1,4 @@
-"""The bound on a learner's users, with a stub of the node and its clock."""
+"""Tests for the staleness limit on a learner's authentication data, using a stub node and clock."""
 
 import asyncio
 from types import SimpleNamespace
@@ -27,7 +27,7 @@ def confirmed_at_100(*, bound_s=60.0, learner=True, auth=True, read_takes_s=0.0)
     return node, staleness, rejects_at_start
 
 
-def test_the_bound_counts_from_the_start_of_the_last_read():
+def test_limit_is_measured_from_the_start_of_the_last_read():
     node, staleness, rejects_at_start = confirmed_at_100(read_takes_s=30.0)
     assert rejects_at_start
     node.now = 160.0
@@ -37,7 +37,7 @@ def test_the_bound_counts_from_the_start_of_the_last_read():
 
 
 @pytest.mark.parametrize("exempt", [{"bound_s": 0.0}, {"learner": False}, {"auth": False}])
-def test_the_bound_applies_only_to_learners_with_authentication(exempt):
+def test_limit_applies_only_to_learners_with_authentication(exempt):
     node, staleness, rejects_at_start = confirmed_at_100(**exempt)
     node.now = 1e9
     assert not rejects_at_start

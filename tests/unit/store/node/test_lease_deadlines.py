@@ -1,4 +1,4 @@
-"""The lessor's deadlines, with a clock of the test's own."""
+"""Tests for the lessor's deadlines, using a fake clock."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def renewed(lessor: Lessor, lease_id: int, now: float) -> Any:
     return answers.all
 
 
-def test_the_minimum_is_one_and_a_half_election_timeouts_rounded_up() -> None:
+def test_minimum_ttl_is_one_and_a_half_election_timeouts_rounded_up() -> None:
     assert minimum_ttl_s(10, 100) == 2
     assert minimum_ttl_s(5, 20) == 1
     assert minimum_ttl_s(50, 1000) == 75
 
 
-def test_only_the_leader_keeps_deadlines() -> None:
+def test_only_the_leader_tracks_deadlines() -> None:
     lessor, _ = lessor_with({})
     lessor.demote()
     lessor.granted(1, 5, 0.0)
@@ -60,7 +60,7 @@ def test_a_renewal_moves_the_deadline_without_a_second_heap_record() -> None:
     assert lessor.due(2010.0) == [1]
 
 
-def test_an_expiry_that_was_not_applied_is_proposed_again() -> None:
+def test_unapplied_expiry_is_proposed_again() -> None:
     lessor, leases = lessor_with({1: 2})
     assert lessor.due(3.0) == [1]
     assert lessor.due(3.1) == []
@@ -70,14 +70,14 @@ def test_an_expiry_that_was_not_applied_is_proposed_again() -> None:
     assert lessor.due(100.0) == []
 
 
-def test_a_lease_that_ended_otherwise_is_not_proposed() -> None:
+def test_expiry_of_a_revoked_lease_is_not_proposed() -> None:
     lessor, leases = lessor_with({1: 2, 2: 2})
     del leases[1]
     assert lessor.due(4.0) == [2]
     assert len(lessor) == 1
 
 
-def test_a_renewal_while_the_expiry_is_under_way_waits_for_the_end() -> None:
+def test_renewal_waits_for_an_in_flight_expiry() -> None:
     lessor, leases = lessor_with({1: 2})
     assert lessor.due(3.5) == [1]
     answers = Answers()
@@ -88,7 +88,7 @@ def test_a_renewal_while_the_expiry_is_under_way_waits_for_the_end() -> None:
     assert answers.all == [(0, None)]
 
 
-def test_losing_leadership_fails_the_renewals_that_wait() -> None:
+def test_losing_leadership_fails_pending_renewals() -> None:
     lessor, _ = lessor_with({1: 2})
     lessor.due(3.5)
     answers = Answers()
@@ -106,12 +106,12 @@ def test_a_mass_expiry_is_spread_over_time() -> None:
         batch = lessor.due(3.0 + tick * 0.1)
         assert len(batch) <= MAX_LEASE_BATCH
         proposed += batch
-    # What had gathered while nothing expired, and a second's worth.
+    # The burst allowance accumulated while idle, plus one second's worth.
     assert 1000 <= len(proposed) <= 1000 + MAX_LEASE_BATCH + 100
     assert len(set(proposed)) == len(proposed)
 
 
-def test_granting_and_revoking_one_id_for_ever_keeps_the_heap_small() -> None:
+def test_repeated_grant_and_revoke_of_one_id_keeps_the_heap_small() -> None:
     lessor, leases = lessor_with({})
     for _ in range(10_000):
         leases[1] = 60
@@ -121,7 +121,7 @@ def test_granting_and_revoking_one_id_for_ever_keeps_the_heap_small() -> None:
     assert len(lessor._heap) <= 1100
 
 
-def test_a_shorter_lease_under_a_reused_id_ends_in_its_own_time() -> None:
+def test_shorter_lease_with_a_reused_id_expires_at_its_own_deadline() -> None:
     lessor, leases = lessor_with({1: 1000})
     lessor.revoked(1)
     lessor.granted(1, 5, 10.0)
@@ -129,7 +129,7 @@ def test_a_shorter_lease_under_a_reused_id_ends_in_its_own_time() -> None:
     assert lessor.due(15.5) == [1]
 
 
-def test_who_asked_is_told_of_every_renewal_and_of_nothing_else() -> None:
+def test_renewal_callback_reports_only_successful_renewals() -> None:
     lessor, leases = lessor_with({1: 5, 2: 5})
     told: list[tuple[list[int], float]] = []
     lessor.on_renewed = lambda lease_ids, now: told.append((list(lease_ids), now))
@@ -146,7 +146,7 @@ def test_who_asked_is_told_of_every_renewal_and_of_nothing_else() -> None:
     assert len(told) == 2
 
 
-def test_renewing_many_waits_for_those_that_just_end() -> None:
+def test_batch_renewal_waits_for_in_flight_expiries() -> None:
     lessor, leases = lessor_with({1: 2, 2: 60})
     assert lessor.due(3.5) == [1]
     answers = Answers()
@@ -157,7 +157,7 @@ def test_renewing_many_waits_for_those_that_just_end() -> None:
     assert answers.all == [([60, 0], None)]
 
 
-def test_renewing_many_fails_with_the_leadership() -> None:
+def test_batch_renewal_fails_when_leadership_is_lost() -> None:
     lessor, _ = lessor_with({1: 2, 2: 60})
     lessor.due(3.5)
     answers = Answers()
@@ -167,7 +167,7 @@ def test_renewing_many_fails_with_the_leadership() -> None:
     assert answers.all == [(None, NOT_PRIMARY_LESSOR)] * 2
 
 
-def test_a_held_lease_goes_on_until_it_is_let_go() -> None:
+def test_held_lease_does_not_expire_until_released() -> None:
     lessor, _ = lessor_with({1: 2, 2: 2})
     held = {1}
     asked: list[int] = []
@@ -186,7 +186,7 @@ def test_a_held_lease_goes_on_until_it_is_let_go() -> None:
     assert lessor.due(3.0 + LEASE_HOLD_CHECK_S) == [1]
 
 
-def test_a_held_lease_can_be_renewed_after_its_time() -> None:
+def test_held_lease_can_be_renewed_after_its_deadline() -> None:
     lessor, _ = lessor_with({1: 2})
     lessor.held = lambda _lease_id: True
     assert lessor.due(10.0) == []
@@ -196,7 +196,7 @@ def test_a_held_lease_can_be_renewed_after_its_time() -> None:
     assert lessor.due(12.5) == [1]
 
 
-def test_a_held_lease_that_its_holder_ends_is_not_renewed_any_more() -> None:
+def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
     lessor, leases = lessor_with({1: 2})
     lessor.held = lambda _lease_id: True
     lessor.expiring([1, 404], 5.0)
@@ -207,7 +207,7 @@ def test_a_held_lease_that_its_holder_ends_is_not_renewed_any_more() -> None:
     assert len(lessor) == 0
 
 
-def test_looking_at_held_leases_is_bounded() -> None:
+def test_number_of_held_leases_checked_per_tick_is_limited() -> None:
     lessor, _ = lessor_with(dict.fromkeys(range(12_000), 2))
     asked: list[int] = []
     lessor.held = lambda lease_id: not asked.append(lease_id)  # type: ignore[func-returns-value]

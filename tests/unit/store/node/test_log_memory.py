@@ -1,4 +1,4 @@
-"""What stays in memory is bounded by bytes, whether it was applied or not."""
+"""Tests that the in-memory log is limited by size, for both applied and unapplied entries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raft.node import RaftNode
 from raft.types import ConfState, Entry, HardState
 
 
-def test_unapplied_entries_are_let_go_too_once_they_are_many() -> None:
+def test_unapplied_entries_are_evicted_above_the_size_limit() -> None:
     size = MAX_RAFT_LOG_BYTES // 10
     data = bytes(size)
     raft = RaftNode(

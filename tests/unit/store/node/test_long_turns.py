@@ -1,4 +1,4 @@
-"""What holds the event loop for long is counted, by a member that works and by an idle one."""
+"""Tests that event loop stalls are counted on both busy and idle members."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def long_turns(node: Node) -> float:
 
 @pytest.mark.parametrize("works", [True, False])
 @on_leaping_loop
-async def test_each_long_turn_is_counted_once(tmp_path: Path, works: bool) -> None:
-    """Whoever works has set a watch; who is idle has only its ticks."""
+async def test_each_event_loop_stall_is_counted_once(tmp_path: Path, works: bool) -> None:
+    """A busy member detects stalls with a timer, and an idle member through its ticks."""
     async with running(tmp_path, "a") as nodes:
         node, loop = nodes.by_name["a"], asyncio.get_running_loop()
         assert isinstance(loop, LeapingLoop)
@@ -33,5 +33,5 @@ async def test_each_long_turn_is_counted_once(tmp_path: Path, works: bool) -> No
                 node.running.loop.wake()
             loop.leaps.leapt_s += 0.3
             await asyncio.sleep(1)
-        # On a busy machine the process itself may be held up now and then.
+        # On a busy host, real stalls may add to the count.
         assert 10 <= long_turns(node) - before < 20

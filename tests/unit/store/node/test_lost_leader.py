@@ -1,4 +1,4 @@
-"""A leader whose connections have closed is replaced soon, and no other one."""
+"""Tests that a leader is replaced early only if its connections have closed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def heirs(cluster: Cluster, old: int) -> list[int]:
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_leader_without_connections_has_an_heir_after_four_ticks(size: int) -> None:
+def test_disconnected_leader_is_replaced_after_four_ticks(size: int) -> None:
     cluster = Cluster(size)
     old = cluster.elect()
     term = old.core.term
@@ -23,10 +23,10 @@ def test_a_leader_without_connections_has_an_heir_after_four_ticks(size: int) ->
     assert not heirs(cluster, old.id)
     cluster.tick()
     (heir,) = heirs(cluster, old.id)
-    assert cluster.peers[heir].core.term == term + 1, "no vote was split"
+    assert cluster.peers[heir].core.term == term + 1, "the vote must not be split"
 
 
-def test_a_leader_that_is_only_silent_has_its_whole_timeout() -> None:
+def test_unresponsive_leader_gets_the_full_election_timeout() -> None:
     cluster = Cluster()
     old = cluster.elect()
     cluster.kill(old.id)
@@ -34,7 +34,7 @@ def test_a_leader_that_is_only_silent_has_its_whole_timeout() -> None:
     assert not heirs(cluster, old.id)
 
 
-def test_a_leader_that_is_heard_stays_though_nobody_can_dial_it() -> None:
+def test_unreachable_leader_is_retained_while_its_heartbeats_arrive() -> None:
     cluster = Cluster()
     old = cluster.elect()
     cluster.isolate(old.id)
@@ -47,7 +47,7 @@ def test_a_leader_that_is_heard_stays_though_nobody_can_dial_it() -> None:
         assert {peer.core.leader_id for peer in others} == {old.id}
 
 
-def test_ticks_that_come_at_once_do_not_shorten_the_wait() -> None:
+def test_burst_of_ticks_does_not_shorten_the_wait() -> None:
     cluster = Cluster()
     old = cluster.elect()
     cluster.isolate(old.id)
@@ -58,8 +58,8 @@ def test_ticks_that_come_at_once_do_not_shorten_the_wait() -> None:
     assert not heirs(cluster, old.id)
 
 
-def test_no_follower_gives_up_a_leader_that_still_counts_on_it() -> None:
+def test_follower_never_abandons_a_leader_whose_confirmation_is_still_valid() -> None:
     timings = [Timing(ms, ticks) for ms in (1, 10, 100, 5_000) for ticks in (5, 10, 50)]
-    # Clocks may run a tenth too fast, or too slowly.
+    # Allow for 10% clock drift in either direction.
     longest_s = max(each.confirmed_s for each in timings) / 0.9
     assert min(each.lost_leader_s for each in timings) / 1.1 > longest_s

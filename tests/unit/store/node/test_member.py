@@ -1,4 +1,4 @@
-"""One member's step function, three at a time, without an event loop."""
+"""Tests for the member's step function, in clusters that run without an event loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raft.types import ConfChangeKind
 from .cluster import Cluster, Outcome, Peer
 
 
-def test_a_single_member_elects_itself_and_answers_after_its_own_disk() -> None:
+def test_single_member_elects_itself_and_responds_after_persisting() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     leader.slow_disk = True
@@ -33,7 +33,7 @@ def test_a_single_member_elects_itself_and_answers_after_its_own_disk() -> None:
     assert outcome.value.revision == 2
 
 
-def test_a_write_on_any_member_is_answered_there_and_read_everywhere() -> None:
+def test_write_through_any_member_is_readable_on_all_members() -> None:
     cluster = Cluster()
     cluster.elect()
     for revision, peer in enumerate(cluster.peers.values(), start=2):
@@ -46,7 +46,7 @@ def test_a_write_on_any_member_is_answered_there_and_read_everywhere() -> None:
         assert [kv.value for kv in read.value.kvs] == [b"value"]
 
 
-def test_what_the_store_does_not_have_yet_is_bounded_by_number_size_and_time() -> None:
+def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     for value, step in ((b"v", 100), (b"v" * 100_000, 1)):
@@ -64,11 +64,11 @@ def test_what_the_store_does_not_have_yet_is_bounded_by_number_size_and_time() -
 
 
 def _stored_index(peer: Peer) -> int:
-    """What a process that started now would find."""
+    """Returns the applied index that a restarted process would find in the store."""
     return Machine(peer.disk.store).applied_index
 
 
-def test_what_arrives_during_one_disk_write_forms_the_next() -> None:
+def test_entries_received_during_a_disk_write_form_the_next_batch() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     leader.slow_disk = True
@@ -86,7 +86,7 @@ def test_what_arrives_during_one_disk_write_forms_the_next() -> None:
     assert [outcome.value.revision for outcome in outcomes] == list(range(2, 103))
 
 
-def test_a_tick_sends_writes_on_although_the_leaders_disk_hangs() -> None:
+def test_tick_replicates_writes_while_the_leaders_disk_is_stalled() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     leader.slow_disk = True
@@ -130,13 +130,13 @@ def test_without_a_quorum_writes_and_reads_time_out_and_serializable_reads_work(
     assert late.error == errors.TIMEOUT
 
 
-def test_a_write_cut_off_with_its_leader_says_connection_lost() -> None:
+def test_write_on_a_partitioned_leader_reports_connection_lost() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.tick(50)
     cluster.isolate(leader.id)
     write = cluster.put(leader, b"k")
-    for _ in range(75):  # It keeps leading in its own eyes: no check of the quorum.
+    for _ in range(75):  # Bypass the quorum check so that it still considers itself the leader.
         leader.core.raft._state.progress[1].recent_active = True
         leader.core.raft._state.progress[2].recent_active = True
         leader.core.raft._state.progress[3].recent_active = True
@@ -144,7 +144,7 @@ def test_a_write_cut_off_with_its_leader_says_connection_lost() -> None:
     assert write.error == errors.TIMEOUT_CONNECTION_LOST
 
 
-def test_a_late_write_around_the_loss_of_a_leader_names_it() -> None:
+def test_write_timeout_near_a_leader_change_reports_leader_failure() -> None:
     def answer(started: float) -> errors.EtcdError:
         return timeout_error(
             started,
@@ -160,7 +160,7 @@ def test_a_late_write_around_the_loss_of_a_leader_names_it() -> None:
     assert answer(47.0) == answer(51.0) == errors.TIMEOUT
 
 
-def test_an_isolated_leader_does_not_answer_linearizable_reads() -> None:
+def test_isolated_leader_does_not_serve_linearizable_reads() -> None:
     cluster = Cluster()
     old = cluster.elect()
     cluster.put(old, b"k", b"old")
@@ -194,7 +194,7 @@ def test_reads_that_arrive_during_a_round_share_the_next() -> None:
     assert leader.core.raft._state.reads.round_id == rounds + 1
 
 
-def test_a_lost_round_is_asked_again_with_a_new_id() -> None:
+def test_lost_read_round_is_retried_with_a_new_id() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.follower()
@@ -209,7 +209,7 @@ def test_a_lost_round_is_asked_again_with_a_new_id() -> None:
     assert leader.core.is_leader
 
 
-def test_a_confirmation_from_before_a_restart_confirms_nothing_after_it() -> None:
+def test_read_confirmation_from_before_a_restart_is_ignored() -> None:
     cluster = Cluster()
     cluster.elect()
     asking = cluster.follower().id
@@ -239,7 +239,7 @@ def test_a_confirmation_from_before_a_restart_confirms_nothing_after_it() -> Non
     assert list(read.value.kvs) == []
 
 
-def test_a_killed_leader_loses_nothing_that_was_answered() -> None:
+def test_killing_the_leader_loses_no_acknowledged_write() -> None:
     cluster = Cluster(seed=5)
     written = []
     for number in range(5):
@@ -276,7 +276,7 @@ def test_all_members_restart_from_their_disks() -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True], ids=["log on disk", "snapshot"])
-def test_a_follower_behind_memory_gets_the_log_or_if_that_is_gone_a_snapshot(
+def test_lagging_follower_gets_the_log_from_disk_or_a_snapshot_if_compacted(
     compacted: bool,
 ) -> None:
     cluster = Cluster(catchup=10)
@@ -301,7 +301,7 @@ def test_a_follower_behind_memory_gets_the_log_or_if_that_is_gone_a_snapshot(
     assert cluster.peers[behind.id].core.machine.revision == leader.core.machine.revision
 
 
-def test_a_write_too_large_or_after_the_end_is_refused_at_once() -> None:
+def test_oversized_write_and_requests_after_close_fail_immediately() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     assert cluster.put(leader, b"k", bytes(2 << 20)).error == errors.REQUEST_TOO_LARGE
@@ -312,7 +312,7 @@ def test_a_write_too_large_or_after_the_end_is_refused_at_once() -> None:
     assert cluster.get(leader, b"k").error == errors.STOPPED
 
 
-def test_too_many_committed_entries_behind_refuse_writes() -> None:
+def test_writes_are_rejected_when_applying_lags_too_far() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     leader.core.applier.applied_index -= 6000
@@ -320,7 +320,7 @@ def test_too_many_committed_entries_behind_refuse_writes() -> None:
 
 
 def test_writes_wait_while_too_much_is_uncommitted() -> None:
-    """The leader's log takes 64 MiB that are not committed; what comes then stays queued."""
+    """The leader's log holds at most 64 MiB of uncommitted entries. Further writes stay queued."""
     cluster = Cluster(3)
     leader = cluster.elect()
     followers = [peer for peer in cluster.peers.values() if peer is not leader]
@@ -331,7 +331,7 @@ def test_writes_wait_while_too_much_is_uncommitted() -> None:
         outcomes.append(cluster.put(leader, b"%d" % number, bytes(1_000_000)))
         cluster.settle()
     assert leader.core.proposals.queued > 5
-    assert not leader.core.has_work, "it would turn and turn until the others have written"
+    assert not leader.core.has_work, "the loop would spin until the followers have persisted"
     assert all(outcome.pending for outcome in outcomes)
     for peer in followers:
         peer.slow_disk = False
@@ -340,7 +340,7 @@ def test_writes_wait_while_too_much_is_uncommitted() -> None:
     assert all(not outcome.pending and outcome.error is None for outcome in outcomes)
 
 
-def test_writes_that_would_be_committed_too_late_are_refused_before_they_time_out() -> None:
+def test_writes_that_cannot_commit_in_time_are_rejected_before_they_time_out() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     followers = [peer for peer in cluster.peers.values() if peer is not leader]
@@ -356,7 +356,7 @@ def test_writes_that_would_be_committed_too_late_are_refused_before_they_time_ou
     cluster.tick(10)
     assert [outcome.pending for outcome in outcomes] == [True] * (80 - queued) + [False] * queued
     assert {outcome.error for outcome in outcomes[-queued:]} == {errors.TOO_MANY_REQUESTS}
-    # What was committed then took so long that no more is proposed at once than a part of it.
+    # Those commits were so slow that only a fraction of that amount is now proposed at a time.
     for peer in followers:
         peer.slow_disk = False
         peer.finish_write()
@@ -369,7 +369,7 @@ def test_writes_that_would_be_committed_too_late_are_refused_before_they_time_ou
     assert leader.core.proposals.queued > 20
 
 
-# ---- leases
+# Leases
 
 
 def grant(cluster: Cluster, lease_id: int, ttl: int) -> None:
@@ -389,7 +389,7 @@ def renew(cluster: Cluster, lease_id: int) -> Outcome:
     return outcome
 
 
-def test_a_lease_ends_with_its_keys_unless_it_is_renewed() -> None:
+def test_lease_expires_with_its_keys_unless_renewed() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     grant(cluster, 7, 3)
@@ -406,7 +406,7 @@ def test_a_lease_ends_with_its_keys_unless_it_is_renewed() -> None:
     assert len(leader.core.lessor) == 0
 
 
-def test_a_new_leader_gives_every_lease_its_whole_time_and_an_election_timeout() -> None:
+def test_new_leader_extends_every_lease_by_its_ttl_plus_an_election_timeout() -> None:
     cluster = Cluster()
     old = cluster.elect()
     grant(cluster, 7, 5)
@@ -433,19 +433,19 @@ def test_an_isolated_leader_does_not_renew() -> None:
     assert outcome.error in (errors.LEADER_CHANGED, errors.NOT_PRIMARY_LESSOR)
 
 
-def test_a_leader_that_was_confirmed_a_moment_ago_renews_at_once_and_keeps_the_promise() -> None:
+def test_recently_confirmed_leader_renews_immediately_and_the_ttl_is_honored() -> None:
     cluster = Cluster()
     old = cluster.elect()
     grant(cluster, 7, 5)
     assert renew(cluster, 7).value == 5
     cluster.isolate(old.id)
     at_once, unknown, late = Outcome(), Outcome(), Outcome()
-    assert not old.core.renew_lease(7, at_once), "no turn is needed"
+    assert not old.core.renew_lease(7, at_once), "no loop iteration should be needed"
     assert at_once.value == 5
     promised_until = cluster.now + 5
-    assert old.core.renew_lease(404, unknown), "it may have been granted a moment ago"
+    assert old.core.renew_lease(404, unknown), "the lease may have just been granted"
     cluster.tick(2)
-    assert old.core.renew_lease(7, late), "another may lead by now"
+    assert old.core.renew_lease(7, late), "another member may be the leader by now"
     cluster.settle()
     assert unknown.pending
     assert late.pending
@@ -457,7 +457,7 @@ def test_a_leader_that_was_confirmed_a_moment_ago_renews_at_once_and_keeps_the_p
         cluster.tick()
 
 
-def test_a_leader_that_hands_over_renews_nothing_that_its_heir_has_revoked() -> None:
+def test_leader_transferring_leadership_does_not_renew_a_lease_its_successor_revoked() -> None:
     cluster = Cluster()
     old = cluster.elect()
     grant(cluster, 7, 60)
@@ -471,7 +471,7 @@ def test_a_leader_that_hands_over_renews_nothing_that_its_heir_has_revoked() -> 
     revoked = cluster.command(heir, CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7))
     cluster.settle()
     assert revoked.error is None
-    assert old.core.is_leader, "it knows of nothing"
+    assert old.core.is_leader, "it must be unaware of the new leader"
     single, many = Outcome(), Outcome()
     old.core.renew_lease(7, single)
     old.core.renew_many([7], many)
@@ -483,7 +483,7 @@ def test_a_leader_that_hands_over_renews_nothing_that_its_heir_has_revoked() -> 
     assert {single.error, many.error} <= {errors.LEADER_CHANGED, errors.NOT_PRIMARY_LESSOR}
 
 
-def test_a_leader_renews_nothing_whose_end_a_follower_has_applied_before_it() -> None:
+def test_leader_does_not_renew_a_lease_whose_revocation_a_follower_already_applied() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     grant(cluster, 7, 60)
@@ -505,7 +505,7 @@ def test_a_leader_renews_nothing_whose_end_a_follower_has_applied_before_it() ->
     assert (single.value, many.value) == (0, [0])
 
 
-def test_a_renewal_of_a_lease_that_is_just_ending_waits_and_says_zero() -> None:
+def test_renewal_of_an_expiring_lease_waits_and_returns_zero() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     grant(cluster, 7, 2)
@@ -521,7 +521,7 @@ def test_a_renewal_of_a_lease_that_is_just_ending_waits_and_says_zero() -> None:
     assert outcome.value == 0
 
 
-def test_a_new_leader_renews_nothing_that_the_log_says_has_ended() -> None:
+def test_new_leader_does_not_renew_a_lease_whose_expiry_is_in_the_log() -> None:
     cluster = Cluster()
     old = cluster.elect()
     grant(cluster, 7, 2)
@@ -532,7 +532,7 @@ def test_a_new_leader_renews_nothing_that_the_log_says_has_ended() -> None:
     assert 7 not in old.core.machine.leases
     cluster.kill(old.id)
     new = cluster.elect()
-    assert 7 in new.core.machine.leases, "it has yet to apply that the lease expired"
+    assert 7 in new.core.machine.leases, "the expiry must not be applied yet"
     outcome = renew(cluster, 7)
     assert outcome.pending
     for peer in cluster.peers.values():
@@ -542,7 +542,7 @@ def test_a_new_leader_renews_nothing_that_the_log_says_has_ended() -> None:
     assert outcome.value == 0
 
 
-# ---- members
+# Membership
 
 
 def change(
@@ -572,7 +572,7 @@ def test_a_learner_joins_empty_catches_up_and_is_promoted() -> None:
     assert added.core.raft.conf.voters == (1, 2, 3, 4)
 
 
-def test_a_removed_member_knows_it_and_the_others_go_on() -> None:
+def test_removed_member_detects_its_removal_and_the_cluster_continues() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     gone = cluster.follower()
@@ -586,7 +586,7 @@ def test_a_removed_member_knows_it_and_the_others_go_on() -> None:
     assert outcome.error is None
 
 
-def test_a_leader_that_removes_itself_answers_first() -> None:
+def test_leader_that_removes_itself_responds_before_leaving() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     outcome = change(cluster, ConfChangeKind.REMOVE, Member(leader.id))
@@ -597,7 +597,7 @@ def test_a_leader_that_removes_itself_answers_first() -> None:
 
 
 @pytest.mark.parametrize("again", [True, False])
-def test_an_invalid_change_is_answered_with_why_and_the_next_one_passes(again: bool) -> None:
+def test_invalid_change_returns_its_error_and_the_next_change_succeeds(again: bool) -> None:
     cluster = Cluster()
     cluster.elect()
     taken = Member(9, "", ("http://m1:1",))
