@@ -1,4 +1,5 @@
-"""Questions to the leader while leadership moves: to this member, or away from one that hangs."""
+"""Tests for RPCs to the leader while leadership moves to this member or from an unresponsive
+one."""
 
 from __future__ import annotations
 
@@ -15,7 +16,8 @@ OWN = 1
 
 
 class Net:
-    """Peers: 2 never answers, 3 answers at once, 4 is gone."""
+    """A fake network in which peer 2 never responds, peer 3 responds immediately and peer 4 is
+    unreachable."""
 
     def __init__(self) -> None:
         self.leader = 0
@@ -40,7 +42,7 @@ class Net:
         return await answer_call(there, payload)
 
 
-def test_a_question_in_flight_is_answered_here_when_this_member_leads() -> None:
+def test_in_flight_request_is_handled_locally_when_this_member_becomes_leader() -> None:
     async def play() -> None:
         net = Net()
         net.leader = 4
@@ -53,7 +55,7 @@ def test_a_question_in_flight_is_answered_here_when_this_member_leads() -> None:
     asyncio.run(play())
 
 
-def test_a_leader_that_hangs_is_given_up_for_its_successor() -> None:
+def test_request_to_unresponsive_leader_fails_over_to_its_successor() -> None:
     async def play() -> None:
         net = Net()
         net.leader = 2
@@ -66,7 +68,7 @@ def test_a_leader_that_hangs_is_given_up_for_its_successor() -> None:
 
 
 @pytest.mark.parametrize(("leader", "error"), [(0, NO_LEADER), (4, TIMEOUT)])
-def test_in_the_end_there_is_an_error(leader: int, error: EtcdError) -> None:
+def test_request_eventually_fails_without_a_reachable_leader(leader: int, error: EtcdError) -> None:
     async def play() -> None:
         net = Net()
         net.leader = leader

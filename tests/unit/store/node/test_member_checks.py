@@ -1,4 +1,4 @@
-"""Which membership changes are refused, and how ids are made."""
+"""Tests for the validation of membership changes and the derivation of IDs."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def refused(call: object) -> EtcdError:
     return error.value
 
 
-def test_ids_are_etcds() -> None:
-    # What every etcd shows that was started with its defaults.
+def test_ids_match_etcd() -> None:
+    # The IDs of any etcd member started with default flags.
     assert member_id_of(["http://localhost:2380"], "etcd-cluster") == 0x8E9E05C52164694D
     assert cluster_id_of([0x8E9E05C52164694D]) == 0xCDF818194E3A8C32
     assert cluster_id_of([1, 2]) == cluster_id_of([2, 1]) != cluster_id_of([1, 3])
@@ -66,7 +66,7 @@ def test_peer_urls(urls: list[str], valid: bool) -> None:
     assert valid_peer_urls(urls) is valid
 
 
-def test_a_single_member_may_always_grow() -> None:
+def test_single_member_cluster_can_always_add_a_member() -> None:
     judge(started(1)).add(["http://new:1"], learner=False, max_learners=1)
 
 
@@ -79,7 +79,7 @@ def test_an_unstarted_member_blocks_the_next_voter_but_not_a_learner() -> None:
     three.add(["http://new:1"], learner=True, max_learners=1)
 
 
-def test_adding_needs_a_steady_connection_to_a_quorum_of_the_larger_cluster() -> None:
+def test_adding_requires_stable_connections_to_a_quorum_of_the_enlarged_cluster() -> None:
     members = [started(number) for number in (1, 2, 3)]
     fresh = judge(*members, connected={2: NOW - 1, 3: NOW - 1})
     call = lambda: fresh.add(["http://new:1"], learner=False, max_learners=1)  # noqa: E731
@@ -87,7 +87,7 @@ def test_adding_needs_a_steady_connection_to_a_quorum_of_the_larger_cluster() ->
     judge(*members, connected={2: 0.0, 3: 0.0}).add(["http://new:1"], learner=False, max_learners=1)
 
 
-def test_urls_and_learners_are_checked_even_without_strictness() -> None:
+def test_urls_and_learner_limit_are_checked_without_strict_reconfig_check() -> None:
     one = judge(started(1), unstarted(9, learner=True), strict=False)
     add = one.add
     assert refused(lambda: add([], learner=False, max_learners=1)) == errors.MEMBER_BAD_URLS
@@ -108,7 +108,7 @@ def test_removing() -> None:
     assert refused(lambda: judge(started(1)).remove(1)) == errors.NOT_ENOUGH_STARTED
     lonely = judge(started(1), unstarted(2), unstarted(3))
     assert refused(lambda: lonely.remove(1)) == errors.NOT_ENOUGH_STARTED
-    # Of three only this one and 3 are connected: 3 is needed, the dead 2 is not.
+    # Only this member and member 3 are connected, so the quorum needs member 3 but not member 2.
     half = judge(*members, connected={3: 0.0})
     assert refused(lambda: half.remove(3)) == errors.UNHEALTHY
     half.remove(2)
@@ -134,6 +134,6 @@ def test_updating() -> None:
     assert refused(lambda: two.update(7, ["http://x:1"])) == errors.MEMBER_NOT_FOUND
 
 
-def test_a_learner_is_ready_at_nine_tenths() -> None:
+def test_learner_is_ready_at_90_percent_of_the_log() -> None:
     assert learner_ready(90, 100)
     assert not learner_ready(89, 100)

@@ -1,7 +1,8 @@
-"""Members under random faults: what was answered is never lost, and reads are never stale.
+"""Tests that random faults never lose an acknowledged write or cause a stale read.
 
-A small walk, not the simulator: lost, repeated and late messages, slow disks, crashes and cut
-links, over seeds that are fixed so that a failure repeats.
+This is a small random walk, separate from the simulator. It drops, duplicates and delays messages,
+slows disks, crashes members and partitions the network. The seeds are fixed so that failures are
+reproducible.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ REGISTER = b"register"
 
 
 class Walk:
-    """One client per register write, many per key, on a cluster that is mistreated."""
+    """A random workload on a cluster under faults, with one sequential register writer and many
+    concurrent key writers."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -29,7 +31,7 @@ class Walk:
         self.reads: list[tuple[int, Outcome]] = []
 
     def acknowledged(self) -> int:
-        """The newest register value that a client has been told is written."""
+        """Returns the newest register value whose write was acknowledged."""
         done = [
             number
             for number, outcome in self.register
@@ -61,7 +63,7 @@ class Walk:
             self.puts[key] = cluster.put(peer, key)
         elif dice < 0.27:
             number = len(self.register) + 1
-            # One writer at a time, as a client that waits for its answers would.
+            # One write at a time, like a client that waits for each response.
             if all(not outcome.pending for _, outcome in self.register):
                 self.register.append((number, cluster.put(peer, REGISTER, b"%d" % number)))
         elif dice < 0.35:
@@ -116,18 +118,19 @@ def test_a_random_walk(seed: int) -> None:
     for peer in walk.cluster.peers.values():
         with peer.core.machine.view() as view:
             states.add((peer.core.machine.revision, run(view.hash_kv(0))))
-    assert len(states) == 1, "the members differ"
+    assert len(states) == 1, "the members have diverged"
     with leader.core.machine.view() as view:
         answer = run(view.range(rpc_pb2.RangeRequest(key=b"k", range_end=b"l")))
     there = {kv.key for kv in rpc_pb2.RangeResponse.FromString(answer.body).kvs}
     for key, outcome in walk.puts.items():
         if outcome.calls and outcome.error is None:
-            assert key in there, f"{key!r} was answered and is lost"
+            assert key in there, f"acknowledged write of {key!r} was lost"
     unknown = {n for n, outcome in walk.register if outcome.pending or outcome.error}
     for floor, outcome in walk.reads:
         if outcome.calls and outcome.error is None:
             seen = int(outcome.value.kvs[0].value) if outcome.value.kvs else 0
-            # A write of unknown outcome may take effect after later ones: no judgement.
-            assert seen >= floor or seen in unknown, "a stale read was answered"
+            # A write with an unknown outcome may take effect after later writes, so its value is
+            # allowed.
+            assert seen >= floor or seen in unknown, "a read returned a stale value"
     answered = [o for o in walk.puts.values() if o.calls and o.error is None]
-    assert len(answered) > 20, "the walk hardly did anything"
+    assert len(answered) > 20, "too few operations completed"

@@ -1,4 +1,4 @@
-"""What a layer on top of a member gets: batches, renewals of many leases, and the hooks."""
+"""Tests for the API that a member offers to higher layers: batches, batch renewals and hooks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from .on_loop import on_loop
 
 
 class Notes:
-    """An overlay that writes down what it is told."""
+    """An overlay that records its notifications."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -39,7 +39,7 @@ class Notes:
         self.told.append(None if changes is None else [change.key for change in changes])
 
     def members_changed(self) -> None:
-        """Not noted."""
+        """Ignores the notification."""
 
     def led(self, leads: bool) -> None:
         self.told.append(leads)
@@ -60,7 +60,7 @@ def item(key: bytes, action: BatchAction = BatchAction.PUT_KEEP, **more: Any) ->
 
 
 @on_loop
-async def test_a_batch_through_any_member_is_answered_item_by_item(tmp_path: Path) -> None:
+async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
@@ -86,7 +86,7 @@ async def test_a_batch_through_any_member_is_answered_item_by_item(tmp_path: Pat
 
 
 @on_loop
-async def test_a_batch_that_does_not_fit_is_refused_whole(tmp_path: Path) -> None:
+async def test_batch_over_a_limit_is_rejected_entirely(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=1, max_request_bytes=2_000) as nodes:
         node = nodes.by_name["a"]
         with pytest.raises(EtcdError) as error:
@@ -102,7 +102,7 @@ async def test_a_batch_that_does_not_fit_is_refused_whole(tmp_path: Path) -> Non
 
 
 @on_loop
-async def test_the_bound_for_requests_is_none_for_what_members_put_together(tmp_path: Path) -> None:
+async def test_request_size_limit_does_not_apply_to_internal_batches(tmp_path: Path) -> None:
     async with running(tmp_path, "a", max_request_bytes=2_000) as nodes:
         node = nodes.by_name["a"]
         many = [item(b"%d" % number, value=bytes(1_500)) for number in range(9)]
@@ -112,7 +112,7 @@ async def test_the_bound_for_requests_is_none_for_what_members_put_together(tmp_
 
 
 @on_loop
-async def test_many_leases_are_renewed_at_once_through_any_member(tmp_path: Path) -> None:
+async def test_leases_can_be_renewed_in_a_batch_through_any_member(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         leases = [await grant(leader, 30) for _ in range(3)]
@@ -125,7 +125,7 @@ async def test_many_leases_are_renewed_at_once_through_any_member(tmp_path: Path
 
 
 @on_loop
-async def test_an_overlay_hears_of_changes_leadership_and_renewals(tmp_path: Path) -> None:
+async def test_overlay_is_notified_of_changes_leadership_and_renewals(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         notes = Notes()
@@ -139,8 +139,8 @@ async def test_an_overlay_hears_of_changes_leadership_and_renewals(tmp_path: Pat
 
 
 @on_loop
-async def test_an_overlay_hears_of_a_lost_leadership(tmp_path: Path) -> None:
-    # The heir has the time of an election to write down its vote, and the disk may be busy.
+async def test_overlay_is_notified_of_lost_leadership(tmp_path: Path) -> None:
+    # The successor must persist its vote within one election timeout, and the disk may be busy.
     async with running(tmp_path, "a", "b", "c", election_ms=5000) as nodes:
         leader = await nodes.leader_of_all()
         notes = {node: Notes() for node in nodes.by_name.values()}
@@ -154,7 +154,7 @@ async def test_an_overlay_hears_of_a_lost_leadership(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_held_lease_survives_its_time(tmp_path: Path) -> None:
+async def test_held_lease_outlives_its_ttl(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         notes = Notes()
@@ -169,7 +169,7 @@ async def test_a_held_lease_survives_its_time(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_members_answer_questions_that_a_layer_on_top_added(tmp_path: Path) -> None:
+async def test_members_serve_peer_methods_registered_by_a_higher_layer(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         asked, asking = nodes.by_name["a"], nodes.by_name["b"]
 

@@ -1,4 +1,4 @@
-"""Who is asked about a removal, whose word counts, and what is told of changes not on disk."""
+"""Tests for how a member confirms its removal and reports unpersisted membership changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def members(*ids: int, learners: tuple[int, ...] = ()) -> dict[int, Member]:
 
 
 class Others:
-    """What the members at some addresses know; who is not named does not answer."""
+    """A fake network with each member's view of the cluster. Members that are not listed are
+    unreachable."""
 
     def __init__(self, **views: dict[int, Member]) -> None:
         self.views = views
@@ -40,7 +41,8 @@ class Others:
 def news(
     others: Others, known: dict[int, Member], *, removed: bool
 ) -> tuple[MemberNews, list[bool]]:
-    """And a list that says, once the member ends, whether it does so at once."""
+    """Returns a `MemberNews` and a list that records, when the member stops, whether it stops
+    immediately."""
     ended: list[bool] = []
     machine = SimpleNamespace(members=known, removed_members={OWN} if removed else set())
     node: Any = SimpleNamespace(
@@ -56,7 +58,8 @@ def news(
 
 
 def leaves(others: Others, known: dict[int, Member], *, removed: bool) -> list[bool]:
-    """Whether it ends within 100 s: nothing, or whether it did so at once."""
+    """Returns an empty list if the member still runs after 100 s, or a list with whether it stopped
+    immediately."""
 
     async def wait() -> list[bool]:
         found, ended = news(others, known, removed=removed)
@@ -77,20 +80,22 @@ def leaves(others: Others, known: dict[int, Member], *, removed: bool) -> list[b
         (Others(), False),
     ],
 )
-def test_a_removed_member_stays_until_most_of_the_others_know(others: Others, ends: bool) -> None:
+def test_removed_member_runs_until_a_majority_knows_of_the_removal(
+    others: Others, ends: bool
+) -> None:
     assert leaves(others, members(1, 2, 3), removed=True) == [False] * ends
 
 
-def test_members_that_took_the_place_of_those_it_remembers_count() -> None:
+def test_replacements_of_known_members_count_toward_the_majority() -> None:
     newer = members(1, 4, 5)
     others = Others(n1=newer, n4=newer)
     assert leaves(others, members(1, 2, 3), removed=True) == [False]
-    # Unless it was never told that it is removed: one member can have been forced into another
+    # This requires that it knows of its removal, because one member may have been forced into a new
     # cluster.
     assert leaves(others, members(1, 2, 3, OWN), removed=False) == []
 
 
-def test_learners_are_not_asked_to_remember() -> None:
+def test_learners_are_not_queried() -> None:
     known = members(1, 2, learners=(2,))
     others = Others(n1=known)
     assert leaves(others, known, removed=True) == [False]
@@ -98,7 +103,7 @@ def test_learners_are_not_asked_to_remember() -> None:
 
 
 @pytest.mark.parametrize("question", [None, 1, [], [1], [1, 2, 3], ["a", "b"]])
-def test_questions_that_no_member_asks(question: object) -> None:
+def test_malformed_requests_are_rejected(question: object) -> None:
     found, _ = news(Others(), {}, removed=False)
     with pytest.raises(EtcdError, match="malformed peer request"):
         asyncio.run(found.answer_table()["committed"](question))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Whole nodes: facade, loop, files and lifecycle, on a loopback network."""
+"""Tests for complete nodes (facade, loop, files and lifecycle) on a loopback network."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from .on_loop import on_leaping_loop, on_loop
 
 
 @on_loop
-async def test_one_node_writes_reads_and_remembers(tmp_path: Path) -> None:
+async def test_single_node_writes_reads_and_persists(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         assert await put(node, b"k", b"one") == 2
@@ -55,8 +55,8 @@ async def test_one_node_writes_reads_and_remembers(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_commits_to_the_store_are_measured_and_nothing_else_is(tmp_path: Path) -> None:
-    """A small batch is held, and many go into the store in one commit: that one counts."""
+async def test_commit_metric_counts_only_store_commits(tmp_path: Path) -> None:
+    """Small batches are buffered and written in one commit. Only that commit is measured."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         name = "etcd_disk_backend_commit_duration_seconds"
@@ -73,7 +73,8 @@ async def test_commits_to_the_store_are_measured_and_nothing_else_is(tmp_path: P
         began = time.perf_counter()
         for _ in range(10):
             await put(node, b"k")
-            node.machine.view().close()  # It settles what is held, as any read of the store does.
+            # Like any read of the store, this flushes the buffered writes.
+            node.machine.view().close()
             assert measured()[0] - count == committed() - first
         assert committed() - first >= 10
         assert 0 < measured()[1] - sum_s < time.perf_counter() - began
@@ -83,7 +84,7 @@ async def test_commits_to_the_store_are_measured_and_nothing_else_is(tmp_path: P
 
 
 @on_loop
-async def test_three_nodes_read_everywhere_what_was_written_anywhere(tmp_path: Path) -> None:
+async def test_writes_through_any_node_are_readable_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         for name, node in nodes.by_name.items():
             await put(node, name.encode())
@@ -97,7 +98,7 @@ def _all_are_published(node: Node) -> bool:
 
 
 class _StuckDisk:
-    """A member's disk whose jobs can be kept from starting."""
+    """A disk worker whose jobs can be blocked before they start."""
 
     def __init__(self, disk: Worker) -> None:
         self._disk = disk
@@ -123,25 +124,25 @@ class _StuckDisk:
 
 
 async def _at_rest(nodes: Nodes) -> tuple[Node, Node]:
-    """The leader and a follower that is level with it; from here on only the test writes."""
+    """Waits until the cluster is idle, and returns the leader and a caught-up follower."""
     leader = await nodes.leader()
     follower = next(node for node in nodes.by_name.values() if node is not leader)
-    # A member proposes its client URLs again until it has applied them itself.
+    # A member keeps proposing its client URLs until it has applied them.
     everyone = nodes.by_name.values()
     await until(lambda: all(n.machine.cluster_version and _all_are_published(n) for n in everyone))
     for node in everyone:
-        await put(node, b"0")  # behind any proposal of this member that is still in flight
+        await put(node, b"0")  # Ordered after any in-flight proposal of this member.
     await put(leader, b"1")
     ours, theirs = follower.running.core.applier, leader.running.core.applier
     await until(lambda: ours.applied_index == theirs.applied_index)
-    # What waits to apply or to commit this would take the next one along.
+    # A pending apply or commit of this entry would also process the next one.
     await until(lambda: ours.idle and "apply" not in follower.running.loop._timers)
     return leader, follower
 
 
 @pytest.mark.parametrize("somebody_waits", [False, True])
 @on_loop
-async def test_a_follower_stores_before_it_applies_unless_somebody_waits_there(
+async def test_follower_persists_before_applying_unless_a_client_is_waiting(
     tmp_path: Path, somebody_waits: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
@@ -153,7 +154,7 @@ async def test_a_follower_stores_before_it_applies_unless_somebody_waits_there(
         disk = follower.running.loop.disk = _StuckDisk(follower.running.loop.disk)
         await put(leader, b"2")
         await until(lambda: raft.last_index == before + 1)
-        await disk.run(lambda: None)  # what was to be written before is
+        await disk.run(lambda: None)  # Wait for earlier disk writes.
         assert raft.commit_index == before
         disk.stuck = True
         await put(leader, b"3")
@@ -175,7 +176,7 @@ async def test_a_follower_stores_before_it_applies_unless_somebody_waits_there(
 
 @pytest.mark.parametrize("who", ["nobody", "reader", "local reader", "watcher", "writer"])
 @on_loop
-async def test_a_follower_lets_commits_gather_unless_somebody_wants_them(
+async def test_follower_batches_commits_unless_a_client_needs_them(
     tmp_path: Path, who: str
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
@@ -200,7 +201,7 @@ async def test_a_follower_lets_commits_gather_unless_somebody_wants_them(
 
 @pytest.mark.patches
 @on_loop
-async def test_a_follower_says_that_it_has_stored_something_before_it_does_anything_else(
+async def test_follower_acknowledges_persisted_entries_before_other_work(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
@@ -223,7 +224,7 @@ async def test_a_follower_says_that_it_has_stored_something_before_it_does_anyth
 
 
 @on_loop
-async def test_a_write_that_comes_alone_has_its_turn_at_once_and_others_share_one(
+async def test_single_write_is_proposed_immediately_and_later_writes_are_batched(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", heartbeat_ms=100, election_ms=1500) as nodes:
@@ -239,12 +240,12 @@ async def test_a_write_that_comes_alone_has_its_turn_at_once_and_others_share_on
             await put(node, b"k")
             return write() == 0
 
-        await until(is_taken)  # not where a tick has just asked for a turn
-        assert (write(), write()) == (1, 2), "they wait for the disk"
+        await until(is_taken)  # Retry if a tick has just scheduled an iteration.
+        assert (write(), write()) == (1, 2), "later writes must wait for the disk"
 
 
 def waited_s() -> float:
-    """How long nothing has happened here so far, as nobody had anything to do but to wait."""
+    """Returns the total idle time that the event loop has skipped so far."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, LeapingLoop)
     return loop.leaps.leapt_s
@@ -256,13 +257,13 @@ async def test_members_that_stop_together_do_not_wait_for_one_another(tmp_path: 
         leader = await nodes.leader()
         others = [node for node in nodes.by_name.values() if node is not leader]
         before_s = waited_s()
-        # Told last, it still takes the others for its followers.
+        # The leader is stopped last, so it still considers the others its followers.
         await asyncio.gather(*(node.stop() for node in (*others, leader)))
-        assert waited_s() - before_s < 1.2, "nobody waited for an election"
+        assert waited_s() - before_s < 1.2, "a member waited for an election"
 
 
 @on_leaping_loop
-async def test_leadership_goes_to_the_next_voter_when_the_first_is_out_of_reach(
+async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=50, election_ms=1_500) as nodes:
@@ -279,14 +280,14 @@ async def test_leadership_goes_to_the_next_voter_when_the_first_is_out_of_reach(
         monkeypatch.setattr(leader.running, "transfer", cut_off)
         before_s = waited_s()
         await leader.stop()
-        assert waited_s() - before_s < 1.2, "nobody waited for an election"
+        assert waited_s() - before_s < 1.2, "a member waited for an election"
         assert len(asked) == 2
         heir = next(node for node in nodes.by_name.values() if node.member_id == asked[1])
         assert heir.is_leader
 
 
 @on_loop
-async def test_stopping_the_leader_hands_over_and_it_comes_back_with_its_files(
+async def test_stopped_leader_transfers_leadership_and_restarts_from_its_files(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -303,7 +304,7 @@ async def test_stopping_the_leader_hands_over_and_it_comes_back_with_its_files(
 
 
 @on_loop
-async def test_a_node_that_missed_too_much_is_sent_a_snapshot(tmp_path: Path) -> None:
+async def test_node_behind_the_compacted_log_receives_a_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=20) as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
@@ -323,7 +324,7 @@ async def test_a_node_that_missed_too_much_is_sent_a_snapshot(tmp_path: Path) ->
 
 
 @on_loop
-async def test_a_node_that_missed_what_is_on_disk_needs_no_snapshot(tmp_path: Path) -> None:
+async def test_node_catches_up_from_the_log_on_disk_without_a_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=20) as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
@@ -338,8 +339,9 @@ async def test_a_node_that_missed_what_is_on_disk_needs_no_snapshot(tmp_path: Pa
 
 
 @on_loop
-async def test_a_follower_that_needs_another_snapshot_at_once_gets_it(tmp_path: Path) -> None:
-    """Raft asked for it as soon as it heard of the first; nobody listened, and it never again."""
+async def test_snapshot_requested_while_reporting_the_previous_one_is_sent(tmp_path: Path) -> None:
+    """Regression test: Raft requested it while handling the first report, and the request was
+    dropped and never retried."""
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         peer = next(each.member_id for each in nodes.by_name.values() if each is not leader)
@@ -356,10 +358,11 @@ async def test_a_follower_that_needs_another_snapshot_at_once_gets_it(tmp_path: 
 
 
 @on_loop
-async def test_a_snapshot_that_is_sent_once_more_does_not_take_the_first_one_with_it(
+async def test_duplicate_snapshot_does_not_delete_the_installed_one(
     tmp_path: Path,
 ) -> None:
-    """The log begins behind that file: without it a power loss would be the member's end."""
+    """The log starts after that snapshot, so without the file the member could not recover from a
+    power loss."""
     async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=20) as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
@@ -375,13 +378,13 @@ async def test_a_snapshot_that_is_sent_once_more_does_not_take_the_first_one_wit
         meta = back.running.opened.files.check_snapshot(file)
         message = InstallSnapshot(leader.member_id, back.member_id, leader.term, meta)
         snapshots.received(message, file.path)
-        await back.running.copies.run(lambda: None)  # behind whatever it was told to remove
+        await back.running.copies.run(lambda: None)  # Wait for any pending removals.
         assert file.path.exists()
 
 
 @on_loop
-async def test_a_watch_of_the_past_waits_while_the_store_is_replaced(tmp_path: Path) -> None:
-    """There is a moment without an open store: to look into the past then was a failed disk."""
+async def test_historical_watch_waits_while_the_store_is_replaced(tmp_path: Path) -> None:
+    """Regression test: reading history while no store was open was reported as a disk failure."""
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await put(node, b"k")
@@ -409,7 +412,7 @@ async def test_a_watch_of_the_past_waits_while_the_store_is_replaced(tmp_path: P
 
 
 @on_loop
-async def test_without_a_quorum_requests_end_in_time_and_local_reads_work(
+async def test_requests_time_out_and_serializable_reads_succeed_without_a_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.timing.REQUEST_TIMEOUT_BASE_S", 0.5)
@@ -430,7 +433,7 @@ async def test_without_a_quorum_requests_end_in_time_and_local_reads_work(
 
 
 @on_leaping_loop
-async def test_leases_end_in_time_and_live_by_keep_alives_through_any_member(
+async def test_leases_expire_on_time_and_are_renewed_through_any_member(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -452,7 +455,7 @@ async def test_leases_end_in_time_and_live_by_keep_alives_through_any_member(
 
 
 @on_leaping_loop
-async def test_only_a_confirmed_leader_renews_at_once(tmp_path: Path) -> None:
+async def test_only_a_confirmed_leader_renews_immediately(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
@@ -465,17 +468,17 @@ async def test_only_a_confirmed_leader_renews_at_once(tmp_path: Path) -> None:
         assert leader.renew_at_once(lease) == 0
         leader.running.space.aside = False
         await asyncio.sleep(leader.running.timing.tick_s * 2)
-        assert leader.renew_at_once(lease) == 0, "another may lead by now"
+        assert leader.renew_at_once(lease) == 0, "another member may be the leader by now"
 
 
 @on_loop
-async def test_members_started_with_other_limits_add_the_same_learners(tmp_path: Path) -> None:
+async def test_members_with_different_learner_limits_apply_the_same_changes(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, strict_reconfig_check=False)
     cluster = nodes.urls("a", "b", "c")
     limits = {"a": 2, "b": 1, "c": 1}
     started = [nodes.start(name, cluster, max_learners=most) for name, most in limits.items()]
     members = await asyncio.gather(*started)
-    await nodes.have_lead(members[0])  # Others drop a change that comes right behind another one.
+    await nodes.have_lead(members[0])  # Followers drop a change that immediately follows another.
     for url in ("http://d:2380", "http://e:2380"):
         await members[0].member_add([url], True)
     revision = await put(members[0], b"k")
@@ -505,7 +508,7 @@ async def test_a_member_is_added_as_learner_promoted_and_removed(tmp_path: Path)
         async def promoted() -> bool:
             try:
                 await joined.member_promote(added.id)
-            except EtcdError as early:  # The leader has not heard yet how far the learner is.
+            except EtcdError as early:  # The leader does not know the learner's progress yet.
                 assert early == errors.LEARNER_NOT_READY
                 return False
             return True
@@ -533,7 +536,7 @@ async def test_members_publish_themselves_and_agree_on_a_version(tmp_path: Path)
 
 
 @on_loop
-async def test_a_member_with_less_quota_than_the_others_raises_the_alarm(tmp_path: Path) -> None:
+async def test_member_with_a_lower_quota_raises_the_alarm(tmp_path: Path) -> None:
     async with running(tmp_path) as nodes:
         cluster = nodes.urls("a", "b")
         ample, tight = await asyncio.gather(
@@ -552,7 +555,7 @@ async def test_a_member_with_less_quota_than_the_others_raises_the_alarm(tmp_pat
 
 
 @on_loop
-async def test_a_quota_of_little_more_than_nothing_takes_a_little(tmp_path: Path) -> None:
+async def test_tiny_quota_accepts_small_writes(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=24 * 1024) as nodes:
         node = nodes.by_name["a"]
         await until(lambda: node.cluster_version)
@@ -563,12 +566,12 @@ async def test_a_quota_of_little_more_than_nothing_takes_a_little(tmp_path: Path
 
 
 @on_loop
-async def test_the_quota_raises_an_alarm_that_refuses_puts_until_disarmed(tmp_path: Path) -> None:
+async def test_quota_alarm_rejects_puts_until_disarmed(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=1 << 20) as nodes:
         node = nodes.by_name["a"]
         for number in range(40):
             await put(node, b"k%d" % number, bytes(20_000))
-        # The last puts count once the store has them: at the next tick.
+        # The last puts are included once they reach the store, at the next tick.
         await until(lambda: node.over_quota(500_000))
         await until(lambda: node.alarms() == [(node.member_id, rpc_pb2.NOSPACE)])
         with pytest.raises(EtcdError) as error:
@@ -585,7 +588,7 @@ async def test_the_quota_raises_an_alarm_that_refuses_puts_until_disarmed(tmp_pa
 
 
 @on_loop
-async def test_compaction_is_swept_in_the_background_and_defragment_gives_space_back(
+async def test_compaction_sweeps_in_the_background_and_defragmentation_frees_space(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", compaction_sleep_ms=0.0) as nodes:
@@ -606,7 +609,9 @@ async def test_compaction_is_swept_in_the_background_and_defragment_gives_space_
 
 
 @on_loop
-async def test_a_stop_waits_for_a_defragmentation_and_refuses_the_next(tmp_path: Path) -> None:
+async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
@@ -621,7 +626,7 @@ async def test_a_stop_waits_for_a_defragmentation_and_refuses_the_next(tmp_path:
 
 
 @on_loop
-async def test_a_large_range_leaves_room_for_others_and_comes_in_chunks(tmp_path: Path) -> None:
+async def test_large_range_is_streamed_in_chunks(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await asyncio.gather(*(put(node, b"k%05d" % n) for n in range(5000)))
@@ -639,7 +644,7 @@ async def test_a_large_range_leaves_room_for_others_and_comes_in_chunks(tmp_path
 
 
 @on_loop
-async def test_a_backup_stream_has_a_length_that_etcds_clients_accept(tmp_path: Path) -> None:
+async def test_backup_stream_length_is_accepted_by_etcd_clients(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", bytes(100_000))
@@ -652,7 +657,7 @@ async def test_a_backup_stream_has_a_length_that_etcds_clients_accept(tmp_path: 
 
 @pytest.mark.parametrize("cause", ["the store grew", "the store is rewritten"])
 @on_loop
-async def test_a_client_that_takes_a_backup_slowly_keeps_nobody(tmp_path: Path, cause: str) -> None:
+async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, cause: str) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         for number in range(20):
@@ -677,7 +682,7 @@ async def test_a_client_that_takes_a_backup_slowly_keeps_nobody(tmp_path: Path, 
 
 
 @on_loop
-async def test_a_backup_ends_with_a_sentence_when_its_store_is_closed(tmp_path: Path) -> None:
+async def test_backup_fails_with_an_error_when_its_store_is_closed(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         for number in range(20):
@@ -693,7 +698,7 @@ async def test_a_backup_ends_with_a_sentence_when_its_store_is_closed(tmp_path: 
 
 
 @on_loop
-async def test_only_so_many_backups_are_under_way(tmp_path: Path) -> None:
+async def test_concurrent_backups_are_limited(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         with patch("kvstore.store.node.data.backups.MAX_BACKUPS", 1):
@@ -708,7 +713,7 @@ async def test_only_so_many_backups_are_under_way(tmp_path: Path) -> None:
 
 @on_loop
 async def test_moving_leadership(tmp_path: Path) -> None:
-    # A transfer has the time of an election, and all its votes have to reach the disk in it.
+    # All votes must be persisted within one election timeout for the transfer to succeed.
     async with running(tmp_path, "a", "b", "c", election_ms=1_500) as nodes:
         leader = await nodes.leader()
         other = next(node for node in nodes.by_name.values() if node is not leader)
@@ -739,7 +744,7 @@ async def test_a_store_left_by_another_boot_is_rebuilt(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_a_failed_disk_ends_the_member_for_good(tmp_path: Path) -> None:
+async def test_disk_failure_stops_the_member_permanently(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
 
@@ -759,7 +764,7 @@ async def test_a_failed_disk_ends_the_member_for_good(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_what_is_written_at_the_end_is_in_front_of_what_comes_then(tmp_path: Path) -> None:
+async def test_final_wal_write_precedes_later_writes(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")

@@ -1,4 +1,4 @@
-"""Whole nodes over real sockets: the same member, the peers' TCP in place of the loopback."""
+"""Tests for complete nodes that use the TCP peer transport instead of the loopback network."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .on_loop import on_loop
 
 @on_loop
 async def test_three_nodes_over_tcp_survive_the_loss_of_their_leader(tmp_path: Path) -> None:
-    # With less time for an election, a busy machine has leaders that come and go.
+    # With a shorter election timeout, leadership is unstable on a busy host.
     more = {"network": TcpNetwork(), "election_ms": 3_000}
     async with running(tmp_path, "a", "b", "c", **more) as nodes:
         old = await nodes.leader_of_all()
@@ -71,8 +71,8 @@ async def test_joining_over_tcp_and_being_removed(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_member_whose_peers_say_that_it_was_removed_leaves_at_once(tmp_path: Path) -> None:
-    """Long before it would miss a leader."""
+async def test_member_stops_immediately_when_peers_report_its_removal(tmp_path: Path) -> None:
+    """It stops long before its election timeout."""
     settings = {"network": TcpNetwork(), "strict_reconfig_check": False}
     async with running(tmp_path, "a", "b", "c", **settings) as nodes:
         leader = await nodes.leader()
@@ -86,7 +86,7 @@ async def test_a_member_whose_peers_say_that_it_was_removed_leaves_at_once(tmp_p
 
 
 @on_loop
-async def test_a_peer_port_that_is_taken_is_named_and_the_member_leaves_nothing_behind(
+async def test_peer_port_in_use_is_reported_and_resources_are_released(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a", network=TcpNetwork()) as nodes:
@@ -98,12 +98,12 @@ async def test_a_peer_port_that_is_taken_is_named_and_the_member_leaves_nothing_
                 await refused.start()
             await refused.stop()
         await until(lambda: threading.active_count() == threads)
-        # Nor does it hold the data directory: with a port of its own it starts.
+        # The data directory is unlocked too, so the member starts on a free port.
         await nodes.start("b", {"b": urls}, listen_peer_urls=nodes.urls("b")["b"])
 
 
 @on_loop
-async def test_a_start_that_is_called_off_leaves_nothing_behind(
+async def test_canceled_start_releases_its_resources(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, network=TcpNetwork()) as nodes:

@@ -1,4 +1,5 @@
-"""Two histories with the same IDs meet over TCP: the first member bootstrapped a second time."""
+"""Tests for divergent histories with the same IDs, caused by bootstrapping the first member
+twice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Request ids, the pending table and the queue in front of Raft."""
+"""Tests for request IDs, the table of pending requests and the proposal queue."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from kvstore.store.node.maintenance import PeriodicCompaction
 from kvstore.store.node.proposals import Proposals, RequestIds
 
 
-def test_ids_count_on_from_any_number_and_name_their_member() -> None:
+def test_request_ids_wrap_around_and_include_the_member_id() -> None:
     ids = RequestIds(0x70001, 2**48 - 3)
     assert [ids.next() - 2**48 for _ in range(4)] == [2**48 - 2, 2**48 - 1, 0, 1]
     ids = RequestIds(0x70000, 2**48 - 2)
     assert [ids.next() for _ in range(2)] == [2**48 - 1, 1], "never 0"
 
 
-def test_chunks_are_bounded_and_what_nobody_took_goes_back_in_order() -> None:
+def test_chunks_are_limited_and_requeued_in_order() -> None:
     proposals = Proposals(RequestIds(1, 1), 7.0)
     for number in range(10):
         proposals.enqueue(number, bytes(300_000))
@@ -27,14 +27,14 @@ def test_chunks_are_bounded_and_what_nobody_took_goes_back_in_order() -> None:
     assert order == list(range(10))
 
 
-def test_one_entry_larger_than_a_chunk_passes_alone() -> None:
+def test_entry_larger_than_a_chunk_is_proposed_alone() -> None:
     proposals = Proposals(RequestIds(1, 1), 7.0)
     proposals.enqueue(1, bytes(limits.PROPOSE_CHUNK_BYTES * 2))
     proposals.enqueue(2, b"x")
     assert [request_id for request_id, _ in proposals.take_chunk()] == [1]
 
 
-def test_what_is_too_old_is_forgotten_in_table_and_queue() -> None:
+def test_expired_requests_are_removed_from_table_and_queue() -> None:
     proposals = Proposals(RequestIds(1, 1), 7.0)
     for number in range(1, 5):
         proposals.wait(number, lambda value, error: None, float(number))
@@ -45,7 +45,7 @@ def test_what_is_too_old_is_forgotten_in_table_and_queue() -> None:
     assert proposals.settle(3) is not None
 
 
-def test_who_waits_too_long_in_a_queue_that_hardly_moves_is_told() -> None:
+def test_requests_queued_too_long_are_rejected() -> None:
     proposals = Proposals(RequestIds(1, 1), 10.0)
     proposals.enqueue(9, b"nobody waits for this one")
     for number in range(1, 5):
@@ -65,7 +65,7 @@ def test_the_queue_is_bounded() -> None:
 
 
 def test_periodic_compaction_goes_to_the_revision_of_one_period_ago() -> None:
-    # One hour of retention: notes every six minutes, compacts every hour.
+    # With a retention of one hour, it samples every six minutes and compacts every hour.
     notes = PeriodicCompaction(3600.0)
     assert notes.interval_s == 360.0
     targets = {}

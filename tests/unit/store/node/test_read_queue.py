@@ -1,4 +1,5 @@
-"""Who reads when: reads of one key first, then the clients in turn, and nothing for nobody."""
+"""Tests for read scheduling: single keys first, round robin between clients, and no abandoned
+reads."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ class Client:
 
 
 class Reads:
-    """Jobs whose reads take as long as they are told to."""
+    """Read jobs with configurable durations on a fake clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -73,7 +74,7 @@ def test_a_read_of_one_key_overtakes_ranges(reads: Reads) -> None:
     assert reads.ended == ["range 0", "get", "range 1"]
 
 
-def test_reads_of_single_keys_do_not_keep_ranges_from_their_turn(reads: Reads) -> None:
+def test_single_key_reads_do_not_starve_ranges(reads: Reads) -> None:
     reads.add("range", slices=3)
     for _ in range(3):
         for _ in range(2):
@@ -83,7 +84,7 @@ def test_reads_of_single_keys_do_not_keep_ranges_from_their_turn(reads: Reads) -
 
 
 @pytest.mark.parametrize("short", [False, True])
-def test_clients_take_turns(reads: Reads, short: bool) -> None:
+def test_clients_are_served_round_robin(reads: Reads, short: bool) -> None:
     greedy, modest = Client("greedy"), Client("modest")
     for number in range(100):
         reads.add(f"{number}", greedy, short=short)
@@ -106,7 +107,7 @@ def test_one_client_does_not_hold_all_views(reads: Reads) -> None:
 
 
 @pytest.mark.parametrize("short", [False, True])
-def test_what_nobody_waits_for_is_not_read(reads: Reads, short: bool) -> None:
+def test_abandoned_reads_are_skipped(reads: Reads, short: bool) -> None:
     client = Client("gone")
     for number in range(100):
         reads.add(f"{number}", client, short=short)
@@ -118,7 +119,7 @@ def test_what_nobody_waits_for_is_not_read(reads: Reads, short: bool) -> None:
     assert reads.errors["99"] is TOO_MANY_REQUESTS
 
 
-def test_a_long_read_ends_when_its_client_leaves_or_its_time_is_over(reads: Reads) -> None:
+def test_long_read_is_canceled_on_disconnect_or_timeout(reads: Reads) -> None:
     client = Client("leaves")
     reads.add("left", client, slices=10**6)
     reads.add("too long", slices=10**6, slice_s=1)
@@ -129,7 +130,7 @@ def test_a_long_read_ends_when_its_client_leaves_or_its_time_is_over(reads: Read
     assert reads.now < limits.READ_PIN_LIMIT_S + 10
 
 
-def test_nothing_begins_while_paused_and_all_can_be_abandoned(reads: Reads) -> None:
+def test_no_read_starts_while_paused_and_all_can_be_abandoned(reads: Reads) -> None:
     reads.add("running", slices=10)
     reads.jobs.step()
     reads.jobs.paused = True
@@ -142,7 +143,9 @@ def test_nothing_begins_while_paused_and_all_can_be_abandoned(reads: Reads) -> N
 
 
 @pytest.mark.patches
-def test_more_than_can_wait_are_refused(reads: Reads, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_beyond_the_queue_limit_are_rejected(
+    reads: Reads, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvstore.store.node.read_queue.MAX_WAITING_READS", 2)
     for short in (False, True):
         for number in range(3):

@@ -1,4 +1,4 @@
-"""When the leader enables the health reserve ahead of need."""
+"""Tests for when the leader proactively enables the health reserve."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Which ids a restored cluster has: alike on all its machines, and on no other's."""
+"""Tests that a restored cluster's IDs are the same on all its hosts and differ from those of other
+clusters."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ CLUSTER = {"a": ("http://a:2380",), "b": ("http://b:2380",)}
 
 
 async def snapshot_of(nodes: Nodes, directory: Path, name: str) -> Path:
-    """A backup without SHA-256, of what one member has now."""
+    """Returns a backup of one member's current state, without a SHA-256 hash."""
     node = nodes.by_name["a"]
     node.running.core.applier.settle()
     made = node.running.opened.files.write_snapshot(node.cluster_id)
@@ -41,7 +42,7 @@ def restored(backup: Path, directory: Path, name: str = "a", **changes: Any) -> 
 
 
 @on_loop
-async def test_ids_come_from_all_that_makes_the_state(tmp_path: Path) -> None:
+async def test_ids_depend_on_all_restore_inputs(tmp_path: Path) -> None:
     async with running(tmp_path / "old", "a", "b") as nodes:
         await put(nodes.by_name["a"], b"k", b"good")
         old = {node.cluster_id for node in nodes.by_name.values()}
@@ -70,13 +71,14 @@ async def test_ids_come_from_all_that_makes_the_state(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("by_an_old_version", [False, True])
 @on_loop
-async def test_a_restored_member_starts_again_with_its_usual_flags(
+async def test_restored_member_restarts_with_its_normal_flags(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     by_an_old_version: bool,
 ) -> None:
-    """Once ids came from addresses and token alone; such data may be around."""
+    """Older versions derived IDs from only the addresses and the token, and such data may still
+    exist."""
     if by_an_old_version:
         monkeypatch.setattr("kvstore.store.node.data.restore._history", lambda *_: "")
     async with running(tmp_path / "old", "a", "b") as nodes:
@@ -92,8 +94,9 @@ async def test_a_restored_member_starts_again_with_its_usual_flags(
 
 
 @on_loop
-async def test_lost_disks_found_no_new_cluster_beside_a_restored_one(tmp_path: Path) -> None:
-    """Its ids are not those that its flags give; two of three must not take it for a stranger."""
+async def test_empty_members_do_not_bootstrap_alongside_a_restored_member(tmp_path: Path) -> None:
+    """The restored member's IDs differ from those derived from its flags, but the other two must
+    not treat it as part of another cluster."""
     cluster = {name: (f"http://{name}:2380",) for name in "abc"}
     async with running(tmp_path / "old", "a", "b") as nodes:
         await put(nodes.by_name["a"], b"k", b"good")
@@ -116,7 +119,7 @@ async def test_lost_disks_found_no_new_cluster_beside_a_restored_one(tmp_path: P
         await nodes.stop_all()
 
 
-def test_two_members_at_one_address_are_refused_before_anything_is_made(tmp_path: Path) -> None:
+def test_duplicate_peer_urls_are_rejected_before_any_file_is_created(tmp_path: Path) -> None:
     cluster = {"a": CLUSTER["a"], "b": CLUSTER["a"]}
     with pytest.raises(RestoreError, match="the same peer URLs"):
         restored(tmp_path / "none", tmp_path / "a", initial_cluster=cluster)

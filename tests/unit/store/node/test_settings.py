@@ -1,4 +1,4 @@
-"""Settings whose effect takes minutes, or several members, to see."""
+"""Tests for settings whose effects take minutes or several members to observe."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ OTHERWISE: dict[str, tuple[Any, Any]] = {
     "learner_max_staleness_s": (30.0, 5.0),
     "unsafe_no_fsync": (True, False),
 }
-"""What members can be set to, but for who and where they are: for the second and the third."""
+"""Alternative values for the second and third member, for every setting except identity and
+addresses."""
 
 WHO_AND_WHERE = {
     "name", "data_dir", "wal_dir", "listen_peer_urls", "advertise_peer_urls",
@@ -51,7 +52,7 @@ WHO_AND_WHERE = {
 
 
 @on_loop
-async def test_revisions_beyond_those_to_keep_are_compacted(
+async def test_revisions_beyond_the_retention_are_compacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.maintenance.REVISION_COMPACTION_CHECK_S", 0.02)
@@ -68,7 +69,7 @@ async def test_revisions_beyond_those_to_keep_are_compacted(
 
 @on_loop
 @pytest.mark.parametrize("setting", ["compact_hash_check_s", "corrupt_check_s"])
-async def test_hashes_are_compared_as_often_as_is_asked_for(tmp_path: Path, setting: str) -> None:
+async def test_hashes_are_compared_at_the_configured_interval(tmp_path: Path, setting: str) -> None:
     settings = {"compact_hash_check_s": 0.0, setting: 0.05}
     async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
@@ -77,7 +78,7 @@ async def test_hashes_are_compared_as_often_as_is_asked_for(tmp_path: Path, sett
 
 @on_loop
 @pytest.mark.parametrize("pre_vote", [True, False])
-async def test_without_pre_vote_a_member_that_is_cut_off_raises_its_term(
+async def test_partitioned_member_increases_its_term_only_without_pre_vote(
     tmp_path: Path, pre_vote: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", pre_vote=pre_vote) as nodes:
@@ -94,9 +95,9 @@ async def test_without_pre_vote_a_member_that_is_cut_off_raises_its_term(
 
 
 @on_loop
-async def test_members_that_differ_in_every_setting_have_one_state(tmp_path: Path) -> None:
+async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_path: Path) -> None:
     assert OTHERWISE.keys() | WHO_AND_WHERE == {each.name for each in fields(NodeConfig)}, (
-        "say here what else it can be"
+        "add alternative values for the new setting"
     )
     nodes = Nodes(tmp_path)
     cluster = nodes.urls("a", "b", "c")
@@ -118,7 +119,7 @@ async def test_members_that_differ_in_every_setting_have_one_state(tmp_path: Pat
                 lease = await grant(asked, 1)
                 granted[lease] = asked
                 await put(asked, b"leased", lease=lease)
-                # It takes the place of the lease before.
+                # This replaces the previous lease.
                 item = BatchItem(b"b", -1, BatchAction.PUT_NEW_LEASE, b"v", lease + 1, 1, "why")
                 await asked.submit_batch([item])
         shortest = [each.machine.config.min_lease_ttl_s for each in members]

@@ -1,4 +1,4 @@
-"""Snapshots that members make for themselves, so that their logs do not grow for ever."""
+"""Tests for the local snapshots that limit the size of a member's log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .nodes import forget_log, put, running, until
 from .on_loop import on_loop
 
 _VALUE = bytes(20_000)
-"""A few of these are half of the store."""
+"""Large enough that a few values make up half of the store."""
 
 
 @pytest.fixture(autouse=True)
@@ -30,10 +30,10 @@ def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_loop
-async def test_every_member_forgets_the_log_behind_its_snapshots(
+async def test_every_member_compacts_its_log_after_a_snapshot(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Followers, too, who have nobody to keep entries for."""
+    """This includes followers, which retain no entries for other members."""
     settings = {"snapshot_count": 5, "snapshot_min_wal_bytes": 0}
     async with running(tmp_path, "a", "b", "c", **settings) as nodes:
         leader = await nodes.leader()
@@ -49,7 +49,7 @@ async def test_every_member_forgets_the_log_behind_its_snapshots(
 
 
 @on_loop
-async def test_an_attempt_that_goes_wrong_is_not_the_last_one(
+async def test_failed_snapshot_attempt_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = {"snapshot_count": 5, "snapshot_min_wal_bytes": 0}
@@ -70,10 +70,10 @@ async def test_an_attempt_that_goes_wrong_is_not_the_last_one(
 
 
 @on_loop
-async def test_a_snapshot_made_for_a_follower_is_read_back_once(
+async def test_snapshot_for_a_follower_is_verified_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of a large store, each time takes as long as to send it."""
+    """For a large store, each verification takes as long as the transfer."""
     read: list[Path] = []
     verify = snapshot.verify
 
@@ -90,7 +90,8 @@ async def test_a_snapshot_made_for_a_follower_is_read_back_once(
         snapshots = leader.running.snapshots
 
         async def has_two() -> bool:
-            """Else it makes the second one meanwhile, and reads that back as well."""
+            """Returns whether the second snapshot exists, which would otherwise be created and
+            verified during the test."""
             await put(leader, b"k")
             return not snapshots._lacks_a_second(leader.running.core.applier.applied_index)
 
@@ -101,18 +102,18 @@ async def test_a_snapshot_made_for_a_follower_is_read_back_once(
         await until(lambda: back.revision == leader.revision)
         latest = leader.running.snapshots.latest
         assert latest is not None
-        # It may have made another one meanwhile.
+        # It may have created another snapshot in the meantime.
         ours = [path.name.partition(".")[0] for path in read if path.parent == latest.path.parent]
         assert ours
         assert len(set(ours)) == len(ours)
 
 
 @on_loop
-async def test_a_snapshot_that_comes_again_is_not_removed_for_the_first_time(
+async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """First from a leader whose term was over: not needed, to be removed once there is time.
-    Then from the same one, elected again."""
+    """The first copy has a stale term and is scheduled for removal. The re-elected leader then
+    sends the same snapshot again."""
     received, times = Snapshots.received, []
 
     def receive_twice(snapshots: Snapshots, message: InstallSnapshot, path: Path) -> None:
@@ -138,10 +139,10 @@ async def test_a_snapshot_that_comes_again_is_not_removed_for_the_first_time(
 
 
 @on_loop
-async def test_a_new_cluster_sends_nobody_the_snapshot_that_its_first_member_never_had(
+async def test_new_cluster_does_not_send_a_snapshot_its_first_member_never_installed(
     tmp_path: Path,
 ) -> None:
-    """It had come, and the member ended before it was installed."""
+    """The member received the snapshot but stopped before installing it."""
 
     def end(point: str) -> None:
         if point == "install.before":
@@ -171,8 +172,9 @@ async def test_a_new_cluster_sends_nobody_the_snapshot_that_its_first_member_nev
 
 
 @on_loop
-async def test_a_follower_does_not_wait_for_a_snapshot_that_is_damaged(tmp_path: Path) -> None:
-    """Each attempt took the same file, until the log had grown enough for the next one."""
+async def test_corrupt_snapshot_does_not_block_a_follower(tmp_path: Path) -> None:
+    """Regression test: every attempt reused the same file until the log had grown enough for a new
+    snapshot."""
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
@@ -186,17 +188,18 @@ async def test_a_follower_does_not_wait_for_a_snapshot_that_is_damaged(tmp_path:
 
 
 @on_loop
-async def test_no_snapshot_is_begun_that_the_disk_has_no_room_for(
+async def test_snapshot_is_not_started_without_enough_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It took the last space again and again, also from the log, which ends the member."""
+    """Regression test: repeated attempts used up the space that the WAL needs, which stops the
+    member."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
         snapshots = node.running.snapshots
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 500 << 20)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 450 << 20)
-        with pytest.raises(StorageError, match="takes 450 MiB, and 500 MiB are free"):
+        with pytest.raises(StorageError, match="needs 450 MiB, and 500 MiB are free"):
             await snapshots.make()
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
         applied = node.running.core.raft.applied_index

@@ -1,4 +1,4 @@
-"""The sweep after a compaction rests for others, and only for them."""
+"""Tests that the sweep after a compaction sleeps only while there are other requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .nodes import get, put, running, until
 from .on_loop import on_leaping_loop
 
 REST_S: Final = 0.5
-"""After each slice."""
+"""The sleep after each slice."""
 SETTINGS: Final = {
     "compaction_sleep_ms": REST_S * 1000,
     "compaction_batch_limit": SWEEP_SLICE_REVISIONS * SWEEP_LOOKS,
@@ -24,7 +24,7 @@ SETTINGS: Final = {
 
 
 async def _compact(node: Node) -> None:
-    """Leaves work for a few slices, not for as many as may follow each other."""
+    """Creates sweep work for a few slices, fewer than may run consecutively."""
     slices = SWEEP_SLICES - 2
     await asyncio.gather(*(put(node, b"same") for _ in range(slices * SWEEP_SLICE_REVISIONS)))
     request = rpc_pb2.CompactionRequest(revision=node.revision)
@@ -32,7 +32,7 @@ async def _compact(node: Node) -> None:
 
 
 @on_leaping_loop
-async def test_it_goes_on_when_nobody_asks_for_anything(tmp_path: Path) -> None:
+async def test_sweep_does_not_sleep_while_the_member_is_idle(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **SETTINGS) as nodes:
         node = nodes.by_name["a"]
         await _compact(node)
@@ -40,11 +40,11 @@ async def test_it_goes_on_when_nobody_asks_for_anything(tmp_path: Path) -> None:
         assert isinstance(loop, LeapingLoop)
         before_s = loop.leaps.leapt_s
         await until(lambda: node.machine.swept)
-        assert loop.leaps.leapt_s - before_s < 4 * REST_S, "it rested after each slice"
+        assert loop.leaps.leapt_s - before_s < 4 * REST_S, "the sweep slept after each slice"
 
 
 @on_leaping_loop
-async def test_it_rests_after_each_slice_while_somebody_writes_or_reads(tmp_path: Path) -> None:
+async def test_sweep_sleeps_after_each_slice_while_clients_are_active(tmp_path: Path) -> None:
     for ask in (put, get):
         async with running(tmp_path / ask.__name__, "a", **SETTINGS) as nodes:
             node = nodes.by_name["a"]

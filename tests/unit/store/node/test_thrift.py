@@ -1,4 +1,4 @@
-"""Who hears of a write or a read at once, and who a moment later."""
+"""Tests for which followers receive writes and read rounds immediately, and which after a delay."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ STEP_S = THRIFT_PAUSE_S / 10
 
 
 class Leader:
-    """Sends as the loop of a member does. Its followers have answered once, in their order."""
+    """A fake leader that sends like the member's loop. Its followers have each replied once, in ID
+    order."""
 
     def __init__(self, voters=(LEADER, QUICK, SLOW)):
         self.loop, self.voters, self.term, self.last, self.round = HandLoop(), voters, 1, 0, 0
@@ -62,7 +63,7 @@ class Leader:
         return [each.read_id for each in self.sent[peer]]
 
 
-def test_the_follower_that_no_write_waits_for_gets_several_as_one() -> None:
+def test_follower_outside_the_quorum_gets_merged_appends() -> None:
     leader = Leader()
     for _ in range(3):
         leader.write()
@@ -75,13 +76,13 @@ def test_the_follower_that_no_write_waits_for_gets_several_as_one() -> None:
 
 
 @pytest.mark.parametrize(("voters", "at_once"), [(2, 1), (3, 1), (4, 2), (5, 2), (7, 3)])
-def test_a_majority_gets_each_write_at_once(voters: int, at_once: int) -> None:
+def test_majority_gets_each_write_immediately(voters: int, at_once: int) -> None:
     leader = Leader(tuple(range(1, voters + 1)))
     leader.write()
     assert [peer for peer in leader.voters[1:] if leader.sent[peer]] == [*range(2, 2 + at_once)]
 
 
-def test_a_write_or_a_read_that_stands_alone_goes_to_all() -> None:
+def test_isolated_write_or_read_goes_to_all_followers() -> None:
     leader = Leader()
     for work in (leader.write, leader.write, leader.read, leader.read):
         leader.loop.run(2 * THRIFT_PAUSE_S)
@@ -89,7 +90,7 @@ def test_a_write_or_a_read_that_stands_alone_goes_to_all() -> None:
         assert len(leader.sent[SLOW]) == len(leader.sent[QUICK])
 
 
-def test_a_follower_that_stalls_costs_one_pause_and_loses_its_place() -> None:
+def test_stalled_follower_causes_one_delay_and_is_then_deferred() -> None:
     leader = Leader()
     leader.write()
     leader.loop.run(THRIFT_PAUSE_S)
@@ -101,7 +102,7 @@ def test_a_follower_that_stalls_costs_one_pause_and_loses_its_place() -> None:
     assert leader.appends(QUICK) == [[2], [3]]
 
 
-def test_an_acknowledgement_that_nobody_needed_changes_no_place() -> None:
+def test_redundant_acknowledgment_does_not_change_the_preferred_followers() -> None:
     leader = Leader()
     leader.write()
     leader.acknowledge(QUICK)
@@ -110,7 +111,7 @@ def test_an_acknowledgement_that_nobody_needed_changes_no_place() -> None:
     assert (leader.appends(QUICK), leader.appends(SLOW)) == ([[2], [3]], [])
 
 
-def test_of_rounds_of_reads_the_spared_follower_gets_the_last_and_may_win_by_it() -> None:
+def test_deferred_follower_gets_the_last_read_round_and_can_become_preferred() -> None:
     leader = Leader()
     for _ in range(3):
         leader.read()
@@ -123,14 +124,14 @@ def test_of_rounds_of_reads_the_spared_follower_gets_the_last_and_may_win_by_it(
     assert leader.rounds(SLOW) == [1, 4, 5]
 
 
-def test_heartbeats_that_confirm_no_read_never_wait() -> None:
+def test_heartbeats_without_a_read_are_never_deferred() -> None:
     leader = Leader()
     for _ in range(2):
         leader.send(Heartbeat(LEADER, SLOW, 1, 0, 0))
     assert leader.rounds(SLOW) == [0, 0]
 
 
-def test_a_follower_with_a_client_gets_everything_at_once() -> None:
+def test_follower_with_a_client_is_never_deferred() -> None:
     leader = Leader()
     leader.write()
     leader.receive(ForwardRead(SLOW, LEADER, 1, [7]))
@@ -139,24 +140,24 @@ def test_a_follower_with_a_client_gets_everything_at_once() -> None:
     assert leader.appends(SLOW) == [[2], [3]]
 
 
-def test_no_append_overtakes_those_that_wait() -> None:
+def test_append_never_overtakes_deferred_appends() -> None:
     leader = Leader()
     leader.write()
     leader.write(2)
     leader.write()
-    leader.last = 1  # The leader goes back, as after a rejection.
+    leader.last = 1  # The leader rewinds, as it does after a rejection.
     leader.write()
     assert leader.appends(SLOW) == [[2], [3, 4], [5], [2]]
 
 
-def test_what_waits_is_bounded() -> None:
+def test_deferred_appends_are_limited_by_size() -> None:
     leader = Leader()
     for _ in range(3):
         leader.write(data=bytes(THRIFT_BYTES // 2))
     assert leader.appends(SLOW) == [[2, 3], [4]]
 
 
-def test_a_new_term_and_other_voters_begin_without_favourites() -> None:
+def test_new_term_or_voter_set_resets_the_preferred_followers() -> None:
     leader = Leader()
     leader.write()
     leader.term = 2

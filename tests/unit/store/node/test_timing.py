@@ -1,4 +1,4 @@
-"""How long a disk may take before it counts as one that hangs."""
+"""Tests for the timeout after which a disk is considered stalled."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.store.node.timing import Timing
     ("tick_ms", "election_ticks", "patience_s"),
     [(100, 10, 5), (10, 10, 5), (30, 10, 5.1), (500, 10, 25)],
 )
-def test_a_slow_disk_has_five_seconds_whatever_the_election_timeout_is(
+def test_disk_stall_timeout_is_at_least_five_seconds(
     tick_ms: int, election_ticks: int, patience_s: float
 ) -> None:
     assert Timing(tick_ms, election_ticks).disk_patience_s == pytest.approx(patience_s)

@@ -1,4 +1,4 @@
-"""The transports of members on real loopback sockets, without the members."""
+"""Test helpers that run peer transports on real loopback sockets, without members."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CONF = ConfState((1, 2))
 
 
 def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Runs a test on an event loop of its own; what fails unseen on the loop fails the test."""
+    """Runs a test on its own event loop, and fails it on any unhandled exception in the loop."""
 
     @functools.wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -56,7 +56,7 @@ async def until(condition: Callable[[], Any]) -> Any:
 
 
 class Station:
-    """One member's transport, and everything it heard."""
+    """One member's transport, with a record of everything it received."""
 
     def __init__(
         self,
@@ -68,14 +68,15 @@ class Station:
         proxy: PeerProxy | None = None,
         **settings: Any,
     ) -> None:
-        """`proxy`: the others reach it through this, under the name of its number."""
+        """If `proxy` is given, other transports connect through it, using this one's number as its
+        name."""
         self.number = number
         self.batches: list[list[Message]] = []
         self.unreachable: list[int] = []
         self.snapshots: list[tuple[InstallSnapshot, Path]] = []
         self.asked: list[bytes] = []
         self.neighbours: Sequence[Member] = ()
-        """The other members of which it tells others."""
+        """The other members that it includes in its member list."""
         self.removed: set[int] = set()
         self.told_removed = 0
         self.gate = asyncio.Event()
@@ -147,7 +148,7 @@ class Station:
 
 
 class Town:
-    """Some stations that know one another; closed at the end."""
+    """An async context manager for a group of interconnected transports."""
 
     def __init__(self, directory: Path, *numbers: int, **settings: Any) -> None:
         self.stations = [Station(number, directory, **settings) for number in numbers]
@@ -186,7 +187,7 @@ def lines(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
 
 
 async def raw(station: Station, *data: bytes) -> tuple[bytes, asyncio.StreamWriter]:
-    """Sends bytes to a station's peer port; returns what comes back until it closes."""
+    """Sends bytes to a peer port and returns everything received until the connection closes."""
     reader, writer = await asyncio.open_connection("127.0.0.1", station.port)
     for piece in data:
         writer.write(piece)

@@ -1,4 +1,4 @@
-"""How a connection between members ends, in words for the log."""
+"""Tests for the logged reason why a peer connection closed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.store.peers.connection import Framed
 
 
 class Connection(Framed):
-    """Remembers why it ended."""
+    """A connection that records why it closed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,12 +27,12 @@ class Connection(Framed):
     ("error", "reason"),
     [
         (None, "closed by the peer"),
-        # As it ends if the other process was killed before it had read everything.
+        # This happens when the other process is killed with unread data.
         (ConnectionResetError(104, "Connection reset by peer"), "closed by the peer"),
         (TimeoutError("timed out"), "timed out"),
     ],
 )
-def test_why_it_ended(error: Exception | None, reason: str) -> None:
+def test_close_reason(error: Exception | None, reason: str) -> None:
     connection = Connection()
     connection.connection_lost(error)
     connection.connection_lost(None)
