@@ -1,4 +1,5 @@
-"""Ports let clients in as long as there are files for them, and keep the rest for the member."""
+"""Tests that listeners accept clients while file descriptors are available, and reserve the rest
+for the member."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ uvloop = pytest.importorskip("uvloop")
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Iterator[Callable[[Coroutine[Any, Any, None]], None]]:
-    """Runs a coroutine on either kind of loop."""
+    """Returns a function that runs a coroutine on asyncio's loop or on uvloop."""
     with asyncio.Runner(loop_factory=request.param) as runner:
         yield runner.run
 
@@ -41,7 +42,8 @@ def _nobody_yet(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def most(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
-    """Lets so many more files be open than there are, those that are kept back included."""
+    """Returns a function that sets the file limit to a given number above current use, including
+    the reserve."""
 
     def limit(more: int) -> None:
         lowest = os.open(os.devnull, os.O_RDONLY)
@@ -52,7 +54,7 @@ def most(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
 
 
 class Echo(asyncio.Protocol):
-    """Says what it hears."""
+    """A protocol that echoes its input, followed by whether `TCP_NODELAY` is set."""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -69,7 +71,8 @@ def of(port: str) -> Visitors:
 
 
 async def answered(address: Any, guest: int = 1) -> tuple[bytes, asyncio.StreamWriter]:
-    """What a client at 127.0.0.`guest` reads, nothing if it is refused."""
+    """Connects from 127.0.0.`guest` and returns the response, which is empty if the connection is
+    rejected."""
     if isinstance(address, str):
         reader, writer = await asyncio.open_unix_connection(address)
     else:
@@ -87,7 +90,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-def test_who_comes_in_is_served_and_counted(run: Any, tmp_path: Path) -> None:
+def test_accepted_connections_are_served_and_counted(run: Any, tmp_path: Path) -> None:
     async def test() -> None:
         tcp, unix = bind_tcp("127.0.0.1", 0), bind_unix(tmp_path / "s")
         where = tcp.getsockname()
@@ -95,7 +98,7 @@ def test_who_comes_in_is_served_and_counted(run: Any, tmp_path: Path) -> None:
         writers = []
         for number in range(1, 4):
             said, writer = await answered(where)
-            assert said == b"hello 1", "small answers leave at once"
+            assert said == b"hello 1", "TCP_NODELAY must be set"
             writers.append(writer)
             assert of("counted").connected == number
         said, writer = await answered(str(tmp_path / "s"))
@@ -114,7 +117,7 @@ def test_who_comes_in_is_served_and_counted(run: Any, tmp_path: Path) -> None:
     run(test())
 
 
-def test_clients_leave_room_for_the_member(
+def test_file_descriptors_are_reserved_for_the_member(
     run: Any, most: Callable[[int], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
@@ -131,20 +134,20 @@ def test_clients_leave_room_for_the_member(
             (served if said else refused).append(writer)
         lowest = os.open(os.devnull, os.O_RDONLY)
         os.close(lowest)
-        # The clients' ends of these connections are files of this process, too.
+        # The client sockets also use file descriptors in this process.
         assert abs(entrances._limit() - lowest - kept.for_members) <= 4
         assert not has_room()
         assert of("full").refused == 3
         lines = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
-        assert len(lines) == 1, "not one for each"
-        assert "refused a connection: too many files are open" in lines[0]
+        assert len(lines) == 1, "rejections must be logged only once"
+        assert "rejected a connection: too many open files" in lines[0]
         assert "LimitNOFILE" in lines[0]
 
-        # Other ports have their first ones, and go no further.
+        # Other ports still accept their guaranteed connections, but no more.
         found = [(await answered(elsewhere)) for _ in range(3)]
         assert [bool(said) for said, _ in found] == [True, True, False]
 
-        # With room it goes on.
+        # Connections are accepted again once descriptors are free.
         for writer in served[:10]:
             writer.close()
         await until(has_room)
@@ -159,7 +162,7 @@ def test_clients_leave_room_for_the_member(
     run(test())
 
 
-def test_one_address_gets_no_more_when_files_run_short(
+def test_busy_address_is_rejected_when_descriptors_run_low(
     run: Any, most: Callable[[int], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
@@ -175,7 +178,7 @@ def test_one_address_gets_no_more_when_files_run_short(
         assert has_room()
         for guest in range(2, 7):
             said, writer = await answered(tcp.getsockname(), guest)
-            assert said, "others come in"
+            assert said, "other addresses must be accepted"
             writers.append(writer)
         for each in writers:
             each.close()
@@ -186,10 +189,8 @@ def test_one_address_gets_no_more_when_files_run_short(
     run(test())
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the system has no such limit")
-def test_who_takes_nothing_of_what_is_sent_is_disconnected(
-    run: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="requires TCP_USER_TIMEOUT")
+def test_client_that_never_reads_is_disconnected(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         ended = asyncio.Event()
 
@@ -212,7 +213,7 @@ def test_who_takes_nothing_of_what_is_sent_is_disconnected(
     run(test())
 
 
-def test_one_kind_of_port_leaves_room_for_others(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_listener_cannot_use_all_descriptors(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         first, second = bind_tcp("127.0.0.1", 0), bind_tcp("127.0.0.1", 0)
         crowded = Entrance("crowded", Echo, [first], assured=1)
@@ -243,11 +244,11 @@ def test_one_kind_of_port_leaves_room_for_others(run: Any, monkeypatch: pytest.M
         ("fe80::1%eth0", "fe80::2%eth0", True),
     ],
 )
-def test_who_counts_as_one_address(one: str, other: str, same: bool) -> None:
+def test_address_grouping(one: str, other: str, same: bool) -> None:
     assert (entrances._address((one, 1)) == entrances._address((other, 2))) is same
 
 
-def test_a_port_rests_when_the_system_has_nothing_left(
+def test_listener_backs_off_when_accept_runs_out_of_descriptors(
     run: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:
@@ -266,7 +267,7 @@ def test_a_port_rests_when_the_system_has_nothing_left(
         listener = Listener(bound.family, bound.type, bound.proto, bound.detach())
         entrance = Entrance("resting", Echo, [listener])
         said, writer = await answered(where)
-        assert said, "who waited comes in"
+        assert said, "the waiting client must be accepted"
         assert of("resting").refused == 2
         assert "Too many open files" in caplog.text
         writer.close()
@@ -275,7 +276,7 @@ def test_a_port_rests_when_the_system_has_nothing_left(
     run(test())
 
 
-def test_no_limit_leaves_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unlimited_descriptors_always_have_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     none = resource.RLIM_INFINITY
     monkeypatch.setattr(resource, "getrlimit", lambda _: (none, none))
     assert has_room()
@@ -283,12 +284,12 @@ def test_no_limit_leaves_room(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("limit", [64, 100, 150, 1024, 65_536, 2**30])
-def test_a_part_of_the_files_is_kept_back(limit: int) -> None:
+def test_size_of_the_descriptor_reserve(limit: int) -> None:
     kept = kept_back(limit)
     assert 10 <= kept.for_files < kept.for_members <= min(150, limit // 3)
 
 
-def test_a_name_is_bound_at_the_addresses_that_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_name_is_bound_only_on_available_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     async def bound(*hosts: str) -> list[str]:
         async def found(*_: Any, **__: Any) -> list[Any]:
             return [(0, 0, 0, "", (host, 0)) for host in (*hosts, *hosts)]
@@ -300,14 +301,15 @@ def test_a_name_is_bound_at_the_addresses_that_there_are(monkeypatch: pytest.Mon
             each.close()
         return names
 
-    elsewhere = "192.0.2.1"  # nobody has it
+    elsewhere = "192.0.2.1"  # Reserved for documentation, so never a local address.
     assert asyncio.run(bound("127.0.0.1", elsewhere)) == ["127.0.0.1"]
     with pytest.raises(OSError, match="assign"):
         asyncio.run(bound(elsewhere))
 
 
 class AnswersLate(asyncio.Protocol):
-    """Closes its port as a connection arrives, and answers in the next turn of the loop."""
+    """A protocol that closes its listener on a new connection and responds in the next loop
+    iteration."""
 
     entrance: Entrance
     failure: RuntimeError | None = None
@@ -324,7 +326,7 @@ class AnswersLate(asyncio.Protocol):
             self.failure = error
 
 
-def test_a_connection_that_arrives_while_its_port_closes_is_answered(run) -> None:
+def test_connection_accepted_while_the_listener_closes_is_served(run) -> None:
     async def visit() -> None:
         listener = socket.create_server(("127.0.0.1", 0))
         protocol = AnswersLate()

@@ -1,4 +1,4 @@
-"""Fault points: what may be armed, what happens then, and that they cost nothing otherwise."""
+"""Tests for fault injection: its syntax, its actions and its overhead when disabled."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _disarmed() -> Iterator[None]:
         counts.update(dict.fromkeys(counts, 0))
 
 
-def test_what_the_variable_may_say() -> None:
+def test_valid_fault_specifications_are_parsed() -> None:
     assert faults.parse(
         "wal.after_write=exit, store.after_commit=exit:17,wal.before_sync=eio:2,"
         "snapshot.piece=enospc,apply.before=sleep:50ms,apply.after=sleep:2s"
@@ -59,7 +59,7 @@ def test_what_the_variable_may_say() -> None:
 @pytest.mark.parametrize(
     "text", ["wal.after_writ=exit", "=exit", "", ",", "apply.one_entry=exit", "wal=exit"]
 )
-def test_an_unknown_point_is_refused_with_all_that_there_are(text: str) -> None:
+def test_unknown_point_error_lists_all_points(text: str) -> None:
     with pytest.raises(
         FaultsError, match=r"unknown fault point .* valid points are .*wal\.after_write, "
     ) as e:
@@ -74,30 +74,30 @@ def test_an_unknown_point_is_refused_with_all_that_there_are(text: str) -> None:
         "sleep:", "sleep:50", "sleep:ms", "sleep:-5ms", "sleep:5m", "exit=3",
     ],
 )  # fmt: skip
-def test_an_unknown_action_is_refused_with_those_that_there_are(what: str) -> None:
+def test_unknown_action_error_lists_all_actions(what: str) -> None:
     with pytest.raises(FaultsError, match=r"exit, eio or enospc .* sleep"):
         faults.parse(f"wal.after_write={what}")
 
 
-def test_a_fault_reads_as_it_is_written() -> None:
+def test_fault_round_trips_through_str() -> None:
     for text in ("wal.after_write=exit", "apply.after=eio:3", "apply.before=sleep:50ms"):
         assert str(*faults.parse(text)) == text
 
 
-def test_serve_does_not_start_with_what_it_cannot_read() -> None:
+def test_serve_rejects_an_invalid_specification() -> None:
     answer = CliRunner().invoke(serve, [], env={faults.VARIABLE: "wal.after_sync=explode"})
     assert answer.exit_code == 2
-    assert "KVSTORE_FAULTS wants 'explode' at wal.after_sync" in answer.output
+    assert "KVSTORE_FAULTS: invalid action 'explode' for wal.after_sync" in answer.output
 
 
-def test_nothing_happens_and_nothing_is_counted_unarmed() -> None:
+def test_unarmed_points_do_nothing_and_are_not_counted() -> None:
     faults.point("wal.after_write")
-    faults.point("not even looked at")
+    faults.point("not validated")
     assert not faults.maybe("apply.wait")
     assert not any(faults.passed.values())
 
 
-def test_an_error_at_one_passage_or_at_each(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_fires_on_one_hit_or_on_every_hit(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         faults.arm(faults.parse("wal.before_sync=eio:2,wal.after_sync=enospc"))
     assert "fault injection enabled by KVSTORE_FAULTS" in caplog.text
@@ -114,7 +114,7 @@ def test_an_error_at_one_passage_or_at_each(caplog: pytest.LogCaptureFixture) ->
     assert (faults.passed["wal.after_sync"], faults.fired["wal.after_sync"]) == (3, 3)
 
 
-def test_storage_fails_as_its_disk_and_its_store_do() -> None:
+def test_storage_points_raise_disk_and_store_errors() -> None:
     faults.arm(faults.parse("wal.before_sync=eio,store.before_commit=eio:1"))
     with pytest.raises(DiskFailed, match=r"Input/output error.*Check the disk") as failed:
         disk_point("wal.before_sync", Path("x"))
@@ -126,15 +126,15 @@ def test_storage_fails_as_its_disk_and_its_store_do() -> None:
         store_point("store.before_commit", "x")
 
 
-def test_sleep_holds_who_passes() -> None:
+def test_sleep_blocks_the_caller() -> None:
     faults.arm(faults.parse("apply.before=sleep:30ms"))
     began = time.perf_counter()
     faults.point("apply.before")
     assert time.perf_counter() - began >= 0.03
 
 
-def test_exit_is_sudden() -> None:
-    """Nothing is flushed, no `finally` runs: like kill -9, but at a known place."""
+def test_exit_skips_cleanup() -> None:
+    """As with kill -9, no buffer is flushed and no `finally` block runs."""
     code = (
         "import atexit\n"
         "from kvstore import faults\n"
@@ -158,7 +158,7 @@ def test_exit_is_sudden() -> None:
     assert done.stderr.endswith("fault point: wal.after_sync=exit:3\n")
 
 
-def test_a_simulator_sees_all_and_decides() -> None:
+def test_installed_hooks_observe_points_and_decide_choices() -> None:
     seen = []
     faults.install(seen.append, lambda name: name == "apply.wait")
     faults.point("wal.after_write")
@@ -173,7 +173,7 @@ def test_a_simulator_sees_all_and_decides() -> None:
 
 
 def placed() -> Counter[str]:
-    """The names that stand at points and choices in the product."""
+    """Counts the uses of each fault point and choice name in the source."""
     names: Counter[str] = Counter()
     for path in (ROOT / "kvstore").rglob("*.py"):
         if path.name in ("faults.py", "fault_points.py"):
@@ -183,7 +183,9 @@ def placed() -> Counter[str]:
                 continue
             called = ast.unparse(node.func)
             if called in ("faults.point", "faults.maybe", "disk_point", "store_point"):
-                assert isinstance(node.args[0], ast.Constant), f"{path}:{node.lineno}: a plain name"
+                assert isinstance(node.args[0], ast.Constant), (
+                    f"{path}:{node.lineno}: the name must be a string literal"
+                )
                 names[node.args[0].value] += 1
     return names
 
@@ -193,7 +195,7 @@ def test_every_point_is_listed_and_every_listed_one_exists() -> None:
     assert not set(faults.POINTS) & set(faults.CHOICES)
 
 
-def test_every_point_is_documented_as_it_is() -> None:
+def test_documentation_lists_every_point() -> None:
     lines = (ROOT / "docs/internals/reliability.md").read_text().splitlines()
     for names in (faults.POINTS, faults.CHOICES):
         rows = [f"| `{name}` | {moment} |" for name, moment in names.items()]
@@ -202,11 +204,12 @@ def test_every_point_is_documented_as_it_is() -> None:
 
 
 def _empty(_name: str) -> None:
-    """What calling anything at all costs here."""
+    """Does nothing, as a baseline for the cost of a function call."""
 
 
-def test_an_unarmed_point_is_next_to_free() -> None:
-    """As much as an empty function (22 ns where it was measured), and twice that in the storage."""
+def test_unarmed_point_has_negligible_overhead() -> None:
+    """A point costs about as much as an empty function (measured at 22 ns), and a storage point
+    twice that."""
     path = Path("x")
 
     def best_s(call: Callable[[], object]) -> float:
@@ -217,12 +220,12 @@ def test_an_unarmed_point_is_next_to_free() -> None:
         lambda: faults.maybe("apply.wait"),
         lambda: disk_point("wal.after_write", path),
     ):
-        # How fast a busy machine is changes from one moment to the next.
+        # Timings fluctuate on a busy host, so use the best ratio.
         ratio = min(best_s(call) / best_s(lambda: _empty("wal.after_write")) for _ in range(3))
-        assert ratio < 4, f"{ratio:.1f} times an empty call"
+        assert ratio < 4, f"{ratio:.1f} times the cost of an empty call"
 
 
-def test_points_stand_around_batches_not_entries(tmp_path: Path) -> None:
+def test_points_are_hit_per_batch_not_per_entry(tmp_path: Path) -> None:
     wal = Wal.create(OsDisk(), tmp_path, WalIdentity(1, 1), segment_bytes=1 << 20)
     machine = Machine(MemoryStore(Machine.TABLES))
     faults.install(lambda name: None)
@@ -241,4 +244,4 @@ def test_points_stand_around_batches_not_entries(tmp_path: Path) -> None:
             pass
         counts.append(sum(faults.passed.values()) - before)
     wal.close()
-    assert counts == [6, 6], "write, sync and commit, before and after each"
+    assert counts == [6, 6], "expected one point before and after each of write, sync and commit"

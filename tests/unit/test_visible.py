@@ -1,4 +1,4 @@
-"""What texts of clients look like to people (see kvstore/base/visible.py)."""
+"""Tests for escaping client-supplied strings for display (see kvstore/base/visible.py)."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from kvstore.base.visible import visible
         (b"\xff\x00".decode("utf-8", "surrogateescape"), r"\xff\x00"),
     ],
 )
-def test_what_steers_a_terminal_is_spelled_out(text, seen):
+def test_terminal_control_characters_are_escaped(text, seen):
     assert visible(text) == seen
 
 
-def test_lines_and_tabs_may_stay():
+def test_newlines_and_tabs_can_be_preserved():
     assert visible("a\tb\nc\rd", keep="\n\t") == "a\tb\nc\\rd"

@@ -1,4 +1,4 @@
-"""Members on real loopback sockets: what arrives, and how they find each other again."""
+"""Tests for message delivery and reconnection between peers on real loopback sockets."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ from tests.unit.store.peers.stations import (
     until,
 )
 
-# ---- messages -----------------------------------------------------------------------------------
+# Messages
 
 
 @on_a_loop
-async def test_messages_of_one_turn_arrive_as_one_batch_both_ways(tmp_path: Path) -> None:
+async def test_messages_of_one_iteration_arrive_as_one_batch_in_both_directions(
+    tmp_path: Path,
+) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
         sent = [heartbeat(1, 2, commit) for commit in range(3)]
         one.peers.send(2, sent)
@@ -45,7 +47,7 @@ async def test_messages_of_one_turn_arrive_as_one_batch_both_ways(tmp_path: Path
 
 @pytest.mark.patches
 @on_a_loop
-async def test_much_that_leaves_together_is_cut_into_frames_and_keeps_its_order(
+async def test_large_batch_is_split_into_frames_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lane, "FRAME_BYTES_TARGET", 10_000)
@@ -58,7 +60,7 @@ async def test_much_that_leaves_together_is_cut_into_frames_and_keeps_its_order(
 
 
 @on_a_loop
-async def test_a_large_message_passes_whole(tmp_path: Path) -> None:
+async def test_large_message_arrives_intact(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
         message = append(1, 2, 9 * 1024**2)
         one.peers.send(2, [message])
@@ -67,7 +69,7 @@ async def test_a_large_message_passes_whole(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_without_a_connection_messages_are_dropped_and_the_sender_is_told(
+async def test_messages_without_a_connection_are_dropped_and_reported(
     tmp_path: Path,
 ) -> None:
     async with Town(tmp_path, 1) as (one,):
@@ -75,7 +77,7 @@ async def test_without_a_connection_messages_are_dropped_and_the_sender_is_told(
         introduce(one, gone)
         one.peers.send(2, [heartbeat(1, 2)] * 3)
         one.peers.send(77, [heartbeat(1, 77)])
-        assert one.unreachable == []  # never from within
+        assert one.unreachable == []  # The callback never runs inside `send`.
         await until(lambda: len(one.unreachable) == 2)
         assert sorted(one.unreachable) == [2, 77]
         assert one.metric("etcd_network_peer_sent_failures_total", To="2") == 3
@@ -88,7 +90,7 @@ async def test_without_a_connection_messages_are_dropped_and_the_sender_is_told(
 
 @pytest.mark.patches
 @on_a_loop
-async def test_a_reader_that_stands_still_fills_a_bounded_queue(
+async def test_queue_for_a_stalled_reader_is_limited_by_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 2 * 1024**2
@@ -113,7 +115,7 @@ async def test_a_reader_that_stands_still_fills_a_bounded_queue(
 
 @pytest.mark.patches
 @on_a_loop
-async def test_the_queue_is_bounded_by_count_too(
+async def test_queue_is_limited_by_message_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbox, "MESSAGES_QUEUED_MAX", 10)
@@ -124,11 +126,11 @@ async def test_the_queue_is_bounded_by_count_too(
         assert one.peers._links[2].dropped == 15
 
 
-# ---- losing and finding each other --------------------------------------------------------------
+# Disconnection and reconnection
 
 
 @on_a_loop
-async def test_a_cut_connection_is_noticed_and_made_again(tmp_path: Path) -> None:
+async def test_broken_connection_is_detected_and_reestablished(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
         first = one.peers.active_since(2)
         two.peers._inbound[1, Purpose.PEER].abort("cut")
@@ -140,7 +142,7 @@ async def test_a_cut_connection_is_noticed_and_made_again(tmp_path: Path) -> Non
 
 
 @on_a_loop
-async def test_a_restarted_peer_is_found_again_within_a_moment(tmp_path: Path) -> None:
+async def test_restarted_peer_is_reconnected_promptly(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
         await two.peers.stop()
         await until(lambda: one.peers.active_since(2) is None)
@@ -153,7 +155,7 @@ async def test_a_restarted_peer_is_found_again_within_a_moment(tmp_path: Path) -
         assert asyncio.get_running_loop().time() - started < within_s(0.8)
 
 
-def test_round_trips_are_measured_finer_than_the_loop_tells_time(tmp_path: Path) -> None:
+def test_round_trips_are_measured_more_precisely_than_the_loop_clock(tmp_path: Path) -> None:
     uvloop = pytest.importorskip("uvloop")
     name = "etcd_network_peer_round_trip_time_seconds"
 
@@ -161,7 +163,7 @@ def test_round_trips_are_measured_finer_than_the_loop_tells_time(tmp_path: Path)
         async with Town(tmp_path, 1, 2) as (one, _):
             await until(lambda: one.metric(f"{name}_count", To="2"))
             took_ms = one.metric(f"{name}_sum", To="2") * 1000
-            # uvloop's clock goes in whole milliseconds.
+            # uvloop's clock has a resolution of one millisecond.
             assert abs(took_ms - round(took_ms)) > 1e-6
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -169,7 +171,7 @@ def test_round_trips_are_measured_finer_than_the_loop_tells_time(tmp_path: Path)
 
 
 @on_a_loop
-async def test_a_peer_that_does_not_answer_pings_is_dialled_anew(
+async def test_peer_that_misses_pings_is_redialed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.02)
@@ -185,7 +187,7 @@ async def test_a_peer_that_does_not_answer_pings_is_dialled_anew(
 
 
 @on_a_loop
-async def test_a_frame_whose_length_was_damaged_does_not_swallow_all_others(
+async def test_corrupt_frame_length_does_not_swallow_later_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.02)
@@ -199,14 +201,14 @@ async def test_a_frame_whose_length_was_damaged_does_not_swallow_all_others(
         beside.write(bytes(damaged))
         index = 1
         while not two.messages():
-            # The peer reports that it takes them, so there is always news of it.
+            # The peer keeps acknowledging received bytes, so it never appears idle.
             index += 1
             one.peers.send(2, [append(1, 2, 8, index)])
             await asyncio.sleep(0.005)
 
 
 @on_a_loop
-async def test_a_member_that_left_is_cut_off_for_good(
+async def test_removed_member_is_disconnected_permanently(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2, 3) as (one, two, three):
@@ -220,13 +222,13 @@ async def test_a_member_that_left_is_cut_off_for_good(
         assert one.messages() == []
         assert one.peers.active_since(2) is None
         assert one.peers.active_since(3) is not None
-        refused = lines(caplog, "refused member 2 ")
+        refused = lines(caplog, "rejected member 2 ")
         told = lines(caplog, "cannot connect to member 1")
         assert (len(refused), len(told)) == (1, 1)
 
 
 @on_a_loop
-async def test_a_member_that_starts_later_is_no_trouble_at_first(
+async def test_peer_that_starts_late_causes_no_warning_at_first(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.DEBUG)

@@ -1,4 +1,4 @@
-"""What the machine that slept through a restore gets to read."""
+"""Tests for the error sent to a member that was down while its cluster was restored."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ RESTORED = Cluster(
 )
 
 
-def test_the_majority_names_the_command_that_brings_the_machine_back() -> None:
+def test_majority_reports_the_command_that_replaces_the_stale_member() -> None:
     said = refusal_of_another_cluster(OLD, RESTORED, has_majority=True)
     assert said.startswith("cluster bad is not this member's cluster 900d, which has a majority.")
     assert f"The data at {URL} predates a restore" in said
     assert f"--endpoints=http://a:2379 member replace 3 --name=c --peer-urls={URL}`" in said
 
 
-def test_who_may_be_the_old_one_gives_no_advice() -> None:
+def test_member_without_a_majority_gives_no_advice() -> None:
     said = refusal_of_another_cluster(OLD, RESTORED, has_majority=False)
     assert said == "cluster bad is not this member's cluster 900d"
     elsewhere = OLD._replace(peer_urls=("http://stranger:2380",))
     assert refusal_of_another_cluster(elsewhere, RESTORED, has_majority=True) == said
 
 
-def test_a_large_cluster_fits_into_a_handshake() -> None:
+def test_error_for_a_large_cluster_stays_within_the_handshake_limit() -> None:
     many = [Member(n, f"m{n}", (f"http://m{n}:1",), (f"http://m{n}:2",)) for n in range(9, 500)]
     cluster = Cluster(0x900D, (*RESTORED.members, *many))
     said = refusal_of_another_cluster(OLD, cluster, has_majority=True)

@@ -1,4 +1,4 @@
-"""What waits for a connection: its order, its bounds, and what is said once only."""
+"""Tests for the ordering, limits and deduplication of a connection's send queue."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def forward(serial: int, size_bytes: int) -> ForwardProposal:
     return ForwardProposal(1, 2, 1, 1, serial, (bytes(size_bytes),))
 
 
-def test_messages_leave_in_their_order_and_a_frame_at_a_time() -> None:
+def test_messages_are_taken_in_order_one_frame_at_a_time() -> None:
     box = Outbox()
     sent: list[Message] = [forward(serial, 3 * 1024**2) for serial in range(5)]
     assert box.add(sent, 0) == 0
@@ -33,7 +33,7 @@ def test_messages_leave_in_their_order_and_a_frame_at_a_time() -> None:
     assert (box.size_bytes, box.take(0, FRAME_BYTES_TARGET)) == (0, [])
 
 
-def test_the_same_question_waits_once_with_the_newest_commit_index() -> None:
+def test_duplicate_probes_are_merged_with_the_newest_commit_index() -> None:
     box = Outbox()
     box.add([append(0, 2), append(2), append(2, commit=1)], 0)
     box.add([append(2, commit=2)], 0)
@@ -41,7 +41,7 @@ def test_the_same_question_waits_once_with_the_newest_commit_index() -> None:
     assert box.take(0, FRAME_BYTES_TARGET) == [append(0, 2), append(2, 1, commit=2)]
 
 
-def test_entries_are_not_dropped_for_a_question_behind_them() -> None:
+def test_later_probe_does_not_replace_queued_entries() -> None:
     box = Outbox()
     sent: list[Message] = [append(2, 1), append(2), append(3)]
     box.add(sent, 0)
@@ -49,7 +49,7 @@ def test_entries_are_not_dropped_for_a_question_behind_them() -> None:
 
 
 @pytest.mark.patches
-def test_behind_one_that_finds_no_room_none_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_after_a_dropped_one_are_dropped_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "MESSAGES_QUEUED_BYTES_MAX", 1000)
     box = Outbox()
     assert box.add([forward(1, 500), forward(2, 700), forward(3, 10)], 0) == 2
@@ -57,7 +57,7 @@ def test_behind_one_that_finds_no_room_none_is_taken(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.patches
-def test_a_message_larger_than_the_bound_passes_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_larger_than_the_limit_is_queued_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "MESSAGES_QUEUED_BYTES_MAX", 1000)
     box = Outbox()
     assert box.add([forward(1, 5000)], 0) == 0
@@ -66,7 +66,7 @@ def test_a_message_larger_than_the_bound_passes_alone(monkeypatch: pytest.Monkey
     assert box.add([forward(3, 5)], 0) == 0
 
 
-def test_what_clients_have_given_up_is_not_passed_on() -> None:
+def test_expired_proposals_are_not_forwarded() -> None:
     box = Outbox()
     box.add([forward(1, 10), append(0, 1), forward(2, 10)], 0)
     box.add([forward(3, 10)], 2)

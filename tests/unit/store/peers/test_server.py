@@ -1,4 +1,4 @@
-"""The peer port: who is let in, by TLS too, and what may be asked there."""
+"""Tests for the peer port: handshakes, RPCs and TLS."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ from tests.unit.store.peers.stations import (
     until,
 )
 
-# ---- who is let in ------------------------------------------------------------------------------
+# Handshakes
 
 
 @on_a_loop
-async def test_a_member_of_another_cluster_is_refused_and_both_say_so_once(
+async def test_member_of_another_cluster_is_rejected_and_both_sides_log_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ours, foreign = Station(1, tmp_path), Station(2, tmp_path, cluster_id=0xBAD)
@@ -55,11 +55,11 @@ async def test_a_member_of_another_cluster_is_refused_and_both_say_so_once(
     await foreign.peers.start()
     introduce(foreign, ours)
     introduce(ours, foreign)
-    await until(lambda: lines(caplog, "refused member 2 of cluster bad"))
+    await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
     await until(lambda: lines(caplog, "cannot connect to member 1"))
-    await asyncio.sleep(0.4)  # several attempts
+    await asyncio.sleep(0.4)  # Long enough for several attempts.
     told = lines(caplog, "cannot connect to member 1")
-    assert len(told) == len(lines(caplog, "refused member 2 of cluster bad")) == 1
+    assert len(told) == len(lines(caplog, "rejected member 2 of cluster bad")) == 1
     assert "cluster bad is not this member's cluster c1" in told[0]
     foreign.peers.send(1, [heartbeat(2, 1)])
     await asyncio.sleep(0.05)
@@ -70,7 +70,7 @@ async def test_a_member_of_another_cluster_is_refused_and_both_say_so_once(
 
 
 @on_a_loop
-async def test_learners_are_no_part_of_a_majority(
+async def test_learners_do_not_count_toward_a_majority(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 4, 5, 6) as (one, *learners):
@@ -81,13 +81,13 @@ async def test_learners_are_no_part_of_a_majority(
         one.peers.update(one.neighbours)
         await old.peers.start()
         introduce(old, one)
-        (told,) = await until(lambda: lines(caplog, "refused member 2 of cluster bad"))
+        (told,) = await until(lambda: lines(caplog, "rejected member 2 of cluster bad"))
         assert "majority" not in told
         await old.peers.stop()
 
 
 @on_a_loop
-async def test_another_member_at_the_address_is_not_spoken_to(
+async def test_connection_to_the_wrong_member_is_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
@@ -97,7 +97,7 @@ async def test_another_member_at_the_address_is_not_spoken_to(
 
 
 @on_a_loop
-async def test_a_member_not_heard_of_yet_is_let_in_and_answered(tmp_path: Path) -> None:
+async def test_unknown_member_of_the_same_cluster_can_exchange_messages(tmp_path: Path) -> None:
     async with Town(tmp_path, 1) as (one,):
         late = Station(9, tmp_path)
         await late.peers.start()
@@ -108,7 +108,7 @@ async def test_a_member_not_heard_of_yet_is_let_in_and_answered(tmp_path: Path) 
         await until(lambda: one.peers._strangers[9].connected_at)
         one.peers.send(9, [heartbeat(1, 9)])
         await until(lambda: late.messages())
-        assert one.peers.active_since(9) is None  # it counts once it is a member
+        assert one.peers.active_since(9) is None  # It is active only once it is a member.
         introduce(one, late)
         assert one.peers.active_since(9) is not None
         await late.peers.stop()
@@ -116,7 +116,7 @@ async def test_a_member_not_heard_of_yet_is_let_in_and_answered(tmp_path: Path) 
 
 
 @on_a_loop
-async def test_a_stranger_that_leaves_is_forgotten(tmp_path: Path) -> None:
+async def test_unknown_peer_is_discarded_when_it_disconnects(tmp_path: Path) -> None:
     async with Town(tmp_path, 1) as (one,):
         late = Station(9, tmp_path)
         await late.peers.start()
@@ -127,7 +127,7 @@ async def test_a_stranger_that_leaves_is_forgotten(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_a_removed_member_does_not_come_back_as_a_stranger(
+async def test_removed_member_cannot_reconnect_as_an_unknown_peer(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1) as (one,):
@@ -154,7 +154,7 @@ GARBAGE = {
 
 @pytest.mark.parametrize("name", GARBAGE)
 @on_a_loop
-async def test_garbage_in_place_of_a_handshake_is_cut_off_with_one_line(
+async def test_garbage_instead_of_a_handshake_closes_the_connection_and_logs_once(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1) as (one,):
@@ -184,7 +184,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("name", REFUSED)
 @on_a_loop
-async def test_a_handshake_that_is_refused(name: str, tmp_path: Path) -> None:
+async def test_invalid_handshake_is_rejected_with_a_reason(name: str, tmp_path: Path) -> None:
     changes, reason = REFUSED[name]
     async with Town(tmp_path, 1, 2) as (one, _two):
         answer, writer = await raw(one, hello(**changes))
@@ -208,7 +208,7 @@ MALFORMED = {
 
 @pytest.mark.parametrize("name", MALFORMED)
 @on_a_loop
-async def test_malformed_frames_of_a_member_end_its_connection(
+async def test_malformed_frame_closes_the_connection(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1) as (one,):
@@ -225,7 +225,7 @@ async def test_malformed_frames_of_a_member_end_its_connection(
 
 
 @on_a_loop
-async def test_whoever_does_not_say_who_it_is_is_cut_off(
+async def test_connection_without_a_handshake_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "DIAL_TIMEOUT_S", 0.05)
@@ -243,7 +243,8 @@ async def test_whoever_does_not_say_who_it_is_is_cut_off(
 async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "INBOUND_CONNECTIONS_MAX", 0)
     async with Town(tmp_path, 1) as (one,):
-        one.peers.update([Member(2, "m2", ("http://127.0.0.1:9",))])  # It may need three.
+        # Each peer may need three connections.
+        one.peers.update([Member(2, "m2", ("http://127.0.0.1:9",))])
         opened = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(6)]
         await until(lambda: sum(reader.at_eof() for reader, _ in opened) == 3)
         assert len(one.peers._server._open) == 3
@@ -253,7 +254,7 @@ async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @on_a_loop
-async def test_a_used_port_is_an_error_that_says_so(tmp_path: Path) -> None:
+async def test_port_in_use_is_reported(tmp_path: Path) -> None:
     async with Town(tmp_path, 1) as (one,):
         rival = Station(2, tmp_path)
         object.__setattr__(rival.local.config, "listen_peer_urls", (one.url,))
@@ -264,11 +265,11 @@ async def test_a_used_port_is_an_error_that_says_so(tmp_path: Path) -> None:
         await rival.peers.stop()
 
 
-# ---- questions ----------------------------------------------------------------------------------
+# RPCs
 
 
 @on_a_loop
-async def test_questions_are_answered_in_any_order(tmp_path: Path) -> None:
+async def test_rpc_responses_may_arrive_out_of_order(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
         slow = asyncio.create_task(one.peers.call(2, "wait", b"1", 5.0))
         assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
@@ -278,7 +279,7 @@ async def test_questions_are_answered_in_any_order(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_errors_travel_with_code_and_text(
+async def test_rpc_errors_preserve_code_and_message(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2) as (one, _two):
@@ -295,7 +296,7 @@ async def test_errors_travel_with_code_and_text(
 
 
 @on_a_loop
-async def test_a_question_without_an_answer_times_out_or_fails_with_the_connection(
+async def test_rpc_without_a_response_times_out_or_fails_with_the_connection(
     tmp_path: Path,
 ) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
@@ -311,7 +312,7 @@ async def test_a_question_without_an_answer_times_out_or_fails_with_the_connecti
 
 @pytest.mark.patches
 @on_a_loop
-async def test_questions_are_bounded_on_both_sides(
+async def test_concurrent_rpcs_are_limited_on_both_sides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CALLS_SERVED_MAX", 2)
@@ -331,7 +332,7 @@ async def test_questions_are_bounded_on_both_sides(
 
 
 @on_a_loop
-async def test_members_of_one_machine_may_use_socket_files(tmp_path: Path) -> None:
+async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(tmp_path / "1.sock"))
     left.close()
@@ -349,7 +350,7 @@ async def test_members_of_one_machine_may_use_socket_files(tmp_path: Path) -> No
 
 
 @on_a_loop
-async def test_a_file_that_is_no_socket_stays(tmp_path: Path) -> None:
+async def test_regular_file_at_the_socket_path_is_not_removed(tmp_path: Path) -> None:
     (tmp_path / "1.sock").write_text("mine")
     with pytest.raises(OSError, match="cannot listen for peers"):
         await Station(1, tmp_path, scheme="unix").peers.start()
@@ -357,7 +358,7 @@ async def test_a_file_that_is_no_socket_stays(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_anybody_may_ask_for_the_members(tmp_path: Path) -> None:
+async def test_any_client_can_fetch_the_member_list(tmp_path: Path) -> None:
     async with Town(tmp_path, 1) as (one,):
         cluster = await TcpNetwork().fetch_cluster(one.url)
         assert cluster == Cluster(CLUSTER, (one.member(),))
@@ -370,7 +371,7 @@ async def test_anybody_may_ask_for_the_members(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_who_is_more_than_anybody_hears_where_it_stands(tmp_path: Path) -> None:
+async def test_identified_requester_also_gets_its_join_status(tmp_path: Path) -> None:
     async def place(asker: int) -> Place:
         return Place(Standing.LET_IN, asker, 3)
 
@@ -386,7 +387,7 @@ async def test_who_is_more_than_anybody_hears_where_it_stands(tmp_path: Path) ->
 
 
 @on_a_loop
-async def test_a_port_that_waits_answers_only_who_has_an_empty_disk_too(
+async def test_waiting_member_responds_only_to_other_empty_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "QUIET_START_S", 0.0)
@@ -410,7 +411,7 @@ async def test_a_port_that_waits_answers_only_who_has_an_empty_disk_too(
     await until(lambda: running.unreachable or running.peers._links[1]._troubles)
     assert "this member has not begun yet" in str(running.peers._links[1]._troubles)
     await port.stop()
-    await early.peers.start()  # at once, on the same port
+    await early.peers.start()  # Immediately, on the same port.
     await until(lambda: running.peers.active_since(1))
     assert asked == [77]
     await running.peers.stop()
@@ -418,7 +419,7 @@ async def test_a_port_that_waits_answers_only_who_has_an_empty_disk_too(
 
 
 @on_a_loop
-async def test_a_question_for_members_to_something_else_fails_cleanly() -> None:
+async def test_fetching_members_from_another_kind_of_server_fails_cleanly() -> None:
     async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await writer.drain()
@@ -431,12 +432,12 @@ async def test_a_question_for_members_to_something_else_fails_cleanly() -> None:
     server.close()
 
 
-# ---- TLS ----------------------------------------------------------------------------------------
+# TLS
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl program")
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="requires the openssl binary")
 @on_a_loop
-async def test_members_speak_tls_when_their_urls_say_so(tmp_path: Path) -> None:
+async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
     key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
     command += f" -subj /CN=m -addext subjectAltName=IP:127.0.0.1 -keyout {key} -out {certificate}"
@@ -458,7 +459,7 @@ async def test_members_speak_tls_when_their_urls_say_so(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_members_speak_tls_with_the_newest_certificates(tmp_path: Path) -> None:
+async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     settings = settings_of(ca, ca.issue("member"), prefix="peer-", checks_addresses=True)
     security = Security(None, settings)
@@ -480,10 +481,10 @@ async def test_members_speak_tls_with_the_newest_certificates(tmp_path: Path) ->
 
 
 @on_a_loop
-async def test_localhost_is_one_address_where_there_is_no_ipv6(
+async def test_localhost_binds_one_address_without_ipv6(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As in many containers."""
+    """Many containers have no IPv6 loopback address."""
     monkeypatch.setattr("kvstore.base.sockets._has_ipv6_loopback", lambda: False)
     listening = server.PeerServer(None)  # type: ignore[arg-type]
     await listening.start(Address("localhost", free_ports(1)[0], tls=False))

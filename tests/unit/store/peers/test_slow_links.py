@@ -1,4 +1,4 @@
-"""What members notice of each other while a link carries less than they have to say."""
+"""Tests for peers connected by a saturated link."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def proxy() -> Iterator[PeerProxy]:
 
 
 async def slow_down(proxy: PeerProxy, one: Station, two: Station) -> None:
-    """The link from one to two carries BYTES_PER_S from now on."""
+    """Limits the link from `one` to `two` to `BYTES_PER_S`."""
     await until(lambda: (one.number, Purpose.BULK) in two.peers._inbound)
     proxy.set(str(one.number), str(two.number), Rules(bytes_per_s=BYTES_PER_S))
 
 
 @on_a_loop
-async def test_heartbeats_arrive_beside_a_large_entry_that_is_sent_once(
+async def test_heartbeats_arrive_during_a_large_entry_that_is_sent_only_once(
     tmp_path: Path, proxy: PeerProxy
 ) -> None:
     async with Town(tmp_path, 1, 2, proxy=proxy) as (one, two):
@@ -60,7 +60,7 @@ async def test_heartbeats_arrive_beside_a_large_entry_that_is_sent_once(
             waits.append(loop.time() - sent_at)
             await asyncio.sleep(0.05)
         assert 3.5 < loop.time() - began < 7
-        assert max(waits) < 1, "a follower would have missed its leader"
+        assert max(waits) < 1, "a follower would have timed out"
         assert [each for each in two.messages() if type(each) is not Heartbeat] == [message]
         assert one.peers.active_since(2) == before
         assert one.unreachable == []
@@ -68,7 +68,7 @@ async def test_heartbeats_arrive_beside_a_large_entry_that_is_sent_once(
 
 @pytest.mark.patches
 @on_a_loop
-async def test_no_answer_to_a_ping_means_nothing_while_a_large_entry_is_taken(
+async def test_missed_ping_is_ignored_while_a_large_entry_makes_progress(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.1)
@@ -82,7 +82,7 @@ async def test_no_answer_to_a_ping_means_nothing_while_a_large_entry_is_taken(
 
 @pytest.mark.patches
 @on_a_loop
-async def test_a_dead_link_is_noticed_while_a_large_entry_is_under_way(
+async def test_dead_link_is_detected_while_a_large_entry_is_in_flight(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lane, "PING_S", 0.1)
@@ -100,7 +100,7 @@ async def test_a_dead_link_is_noticed_while_a_large_entry_is_under_way(
 
 @pytest.mark.patches
 @on_a_loop
-async def test_only_the_connection_for_entries_breaks_and_is_made_again(
+async def test_bulk_connection_is_reestablished_independently(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
@@ -136,7 +136,7 @@ async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
 
 @pytest.mark.patches
 @on_a_loop
-async def test_a_snapshot_takes_as_long_as_the_link_needs(
+async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(
     tmp_path: Path, proxy: PeerProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_IDLE_S", 0.8)

@@ -1,4 +1,4 @@
-"""Snapshot files on their way from one member to another."""
+"""Tests for the transfer of snapshot files between members."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def files(station: Station) -> Sequence[str]:
 
 
 @on_a_loop
-async def test_a_large_snapshot_arrives_whole_while_messages_pass(tmp_path: Path) -> None:
+async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 24 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
@@ -53,7 +53,7 @@ async def test_a_large_snapshot_arrives_whole_while_messages_pass(tmp_path: Path
 
 
 @on_a_loop
-async def test_a_snapshot_is_sent_no_faster_than_allowed(tmp_path: Path) -> None:
+async def test_snapshot_transfer_is_rate_limited(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, _two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
         started = asyncio.get_running_loop().time()
@@ -63,7 +63,7 @@ async def test_a_snapshot_is_sent_no_faster_than_allowed(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "foreign"])
 @on_a_loop
-async def test_a_damaged_or_foreign_snapshot_is_not_taken(
+async def test_corrupt_or_foreign_snapshot_is_rejected(
     damage: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2) as (one, two):
@@ -86,7 +86,7 @@ async def test_a_damaged_or_foreign_snapshot_is_not_taken(
 
 
 @on_a_loop
-async def test_a_transfer_that_is_cut_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
     async with Town(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2) as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
@@ -126,7 +126,7 @@ async def test_a_second_sender_waits_until_the_first_is_done(tmp_path: Path) -> 
 
 @pytest.mark.patches
 @on_a_loop
-async def test_a_sender_that_falls_silent_is_given_up(
+async def test_idle_sender_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_IDLE_S", 0.1)
@@ -150,7 +150,7 @@ SNAPSHOT_GARBAGE = {
 
 @pytest.mark.parametrize("name", SNAPSHOT_GARBAGE)
 @on_a_loop
-async def test_malformed_transfers_end_without_a_file(
+async def test_malformed_transfer_leaves_no_file(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2) as (_one, two):
@@ -166,7 +166,7 @@ async def test_malformed_transfers_end_without_a_file(
 
 
 @on_a_loop
-async def test_a_piece_with_a_wrong_checksum_is_told_to_both(
+async def test_chunk_checksum_mismatch_is_reported_on_both_sides(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Town(tmp_path, 1, 2) as (_one, two):
@@ -181,7 +181,7 @@ async def test_a_piece_with_a_wrong_checksum_is_told_to_both(
 
 
 @on_a_loop
-async def test_stopping_in_the_middle_of_everything(tmp_path: Path) -> None:
+async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Path) -> None:
     logging.getLogger("kvstore.store.peers").setLevel(logging.DEBUG)
     town = Town(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
     async with town as (one, two):

@@ -1,4 +1,4 @@
-"""How much is under way on links of every kind, in virtual time."""
+"""Tests for the send window on simulated links of various speeds and latencies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ PACKET_BYTES = 1460
 
 
 class Link:
-    """One queue of bytes that all connections share; senders always have more to send."""
+    """A simulated link with one byte queue shared by all connections. Senders always have more
+    data."""
 
     def __init__(self, bytes_per_s: float, delay_s: float) -> None:
         self.bytes_per_s = bytes_per_s
@@ -19,16 +20,16 @@ class Link:
         self.windows: list[Window] = []
         self.taken: list[int] = []
         self.delays: list[float] = []
-        """How long a heartbeat would have waited, at each moment."""
+        """Samples of the queueing delay that a heartbeat would have had."""
         self.now = 0.0
         self._free_at = 0.0
         self._events: list[tuple[float, int, int]] = []
-        """(when, connection, bytes that have arrived there, all in all)."""
+        """Arrivals as (time, connection, total bytes delivered)."""
         self._sent: list[int] = []
         self._reported: list[int] = []
 
     def add(self) -> None:
-        """One more connection."""
+        """Adds a connection."""
         self.windows.append(Window(2 * self.delay_s))
         for each in (self.taken, self._sent, self._reported):
             each.append(0)
@@ -47,10 +48,10 @@ class Link:
         window.is_short()
 
     def run(self, seconds: float) -> None:
-        """Until so much later."""
+        """Advances the simulation by `seconds`."""
         until = self.now + seconds
         while self._events and self._events[0][0] <= until:
-            # One queue, one delay: they arrive as they were sent.
+            # With a single queue and a fixed delay, packets arrive in order.
             self.now, number, total = self._events.pop(0)
             self.taken[number] = total
             self.delays.append(max(0.0, self._free_at - self.now))
@@ -63,7 +64,7 @@ class Link:
 
 @pytest.mark.parametrize("delay_s", [0.0001, 0.05, 0.15, 0.35])
 @pytest.mark.parametrize("bytes_per_s", [1e5, 4e5, 2e6, 2e7])
-def test_a_link_is_full_and_nobody_waits_long(bytes_per_s: float, delay_s: float) -> None:
+def test_link_is_saturated_with_low_queueing_delay(bytes_per_s: float, delay_s: float) -> None:
     link = Link(bytes_per_s, delay_s)
     link.add()
     link.run(5)
@@ -73,7 +74,7 @@ def test_a_link_is_full_and_nobody_waits_long(bytes_per_s: float, delay_s: float
     assert max(link.delays) < 1.6 * UNDER_WAY_S
 
 
-def test_connections_that_share_a_link_get_equal_parts_of_it() -> None:
+def test_connections_share_a_link_equally() -> None:
     link = Link(2e6, 0.01)
     link.add()
     link.run(5)
@@ -87,7 +88,7 @@ def test_connections_that_share_a_link_get_equal_parts_of_it() -> None:
     assert max(link.delays) < 1
 
 
-def test_a_link_that_becomes_slow_is_emptied_and_one_that_is_fast_again_is_filled() -> None:
+def test_window_adapts_when_the_link_slows_down_and_recovers() -> None:
     link = Link(2e7, 0.01)
     link.add()
     link.run(3)
@@ -103,7 +104,7 @@ def test_a_link_that_becomes_slow_is_emptied_and_one_that_is_fast_again_is_fille
     assert link.taken[0] - before > 0.95 * 2e7
 
 
-def test_small_messages_now_and_then_do_not_look_like_a_slow_link() -> None:
+def test_occasional_small_messages_do_not_shrink_the_window() -> None:
     window = Window()
     for second in range(1000):
         window.sent(1000, second)
@@ -112,12 +113,12 @@ def test_small_messages_now_and_then_do_not_look_like_a_slow_link() -> None:
     assert window.size_bytes == UNDER_WAY_BYTES[1]
 
 
-def test_the_last_report_that_is_owed_stops_nothing() -> None:
+def test_unacknowledged_tail_does_not_block_sending() -> None:
     window = Window()
     sent_bytes = 0
     for second in range(0, 1000, 10):
         window.sent(room := window.room(), second)
-        # All but the end of it is reported, very late each time.
+        # Everything but the tail is acknowledged, each time with a long delay.
         sent_bytes += room
         window.taken(sent_bytes - TAKEN_REPORT_BYTES + 1, second + 9)
         assert window.room() >= TAKEN_REPORT_BYTES

@@ -1,4 +1,4 @@
-"""Frames: whole, torn anywhere, with more behind, and any bytes at all."""
+"""Tests for frame encoding and decoding with complete, fragmented and arbitrary input."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def read_all(reader: FrameReader, pieces: list[bytes]) -> list[tuple[int, list[A
 
 
 @given(st.lists(st.tuples(st.sampled_from(Kind), FIELDS), max_size=5), st.data())
-def test_frames_come_out_as_they_went_in_however_they_are_torn(
+def test_frames_round_trip_under_any_fragmentation(
     frames: list[tuple[Kind, list[Any]]], data: st.DataObject
 ) -> None:
     stream = b"".join(wire.frame(kind, *fields) for kind, fields in frames)
@@ -38,7 +38,7 @@ def test_frames_come_out_as_they_went_in_however_they_are_torn(
     assert read_all(FrameReader(1 << 20), single_bytes) == expected
 
 
-def test_entries_for_several_members_make_the_same_frames_as_for_one() -> None:
+def test_cached_entry_encoding_produces_identical_frames() -> None:
     frames = wire.MessageFrames()
     one, two = ([Entry(at, 1, 0, b"x" * at)] for at in (5, 6))
     for entries in (one, one, two, [], one):
@@ -51,7 +51,7 @@ def test_entries_for_several_members_make_the_same_frames_as_for_one() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_frames_or_incomplete_or_refused(garbage: bytes) -> None:
+def test_arbitrary_bytes_are_parsed_buffered_or_rejected(garbage: bytes) -> None:
     try:
         for packed in FrameReader(1 << 16).feed(garbage):
             kind, fields = wire.unpack(packed)
@@ -67,14 +67,14 @@ def test_any_bytes_are_frames_or_incomplete_or_refused(garbage: bytes) -> None:
         st.none() | st.booleans() | st.floats() | FIELDS | st.dictionaries(st.integers(), st.text())
     ),
 )
-def test_any_fields_are_read_or_refused(read: Any, fields: list[Any]) -> None:
+def test_arbitrary_fields_are_parsed_or_rejected(read: Any, fields: list[Any]) -> None:
     try:
         read(fields)
     except FrameError:
         pass
 
 
-def test_incomplete_frames_wait() -> None:
+def test_incomplete_frames_are_buffered() -> None:
     whole = wire.frame(Kind.PING, 7)
     reader = FrameReader(100)
     assert read_all(reader, [whole[:-1]]) == []
@@ -82,7 +82,7 @@ def test_incomplete_frames_wait() -> None:
     assert read_all(reader, [whole[2:]]) == [(Kind.PING, [7])]
 
 
-def test_a_length_beyond_the_limit_is_refused_before_anything_is_kept() -> None:
+def test_oversized_length_is_rejected_before_buffering() -> None:
     reader = FrameReader(100)
     with pytest.raises(FrameError, match="101 bytes exceeds the limit of 100"):
         read_all(reader, [(101).to_bytes(4, "big")])
@@ -91,9 +91,9 @@ def test_a_length_beyond_the_limit_is_refused_before_anything_is_kept() -> None:
 
 
 @pytest.mark.patches
-def test_a_frame_that_no_receiver_takes_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_frame_is_not_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "FRAME_BYTES_MAX", 1000)
-    with pytest.raises(FrameError, match="a CALL frame of"):
+    with pytest.raises(FrameError, match="CALL frame of"):
         wire.frame(Kind.CALL, 1, "m", b"x" * 1000)
 
 
@@ -102,13 +102,13 @@ def test_a_frame_that_no_receiver_takes_is_not_made(monkeypatch: pytest.MonkeyPa
     [b"", b"\xc1", b"\x01", b"\x90", b"\x92\xa1k\x01", b"\x91\x01\x01", b"\x91" * 2000 + b"\x01"],
     ids=["empty", "reserved", "no list", "no kind", "text kind", "trailing", "deep"],
 )
-def test_what_is_not_a_frame(packed: bytes) -> None:
+def test_invalid_payload_is_rejected(packed: bytes) -> None:
     with pytest.raises(FrameError):
         wire.unpack(packed)
 
 
 @given(st.integers(1, 2), U64, U64, U64, URLS)
-def test_hello_is_read_as_written(
+def test_hello_round_trips(
     purpose: int, cluster_id: int, sender: int, target: int, urls: tuple[str, ...]
 ) -> None:
     hello = Hello(wire.VERSION, purpose, cluster_id, sender, target, urls)
@@ -117,7 +117,7 @@ def test_hello_is_read_as_written(
     assert wire.read_hello(fields) == hello
 
 
-def test_hello_of_another_version_is_read_as_far_as_the_version() -> None:
+def test_only_the_version_is_parsed_from_a_hello_of_another_version() -> None:
     assert wire.read_hello([wire.MAGIC, 9, "whatever"]).version == 9
     assert wire.read_hello([wire.MAGIC, "x"]).version == 0
     with pytest.raises(FrameError, match="another protocol"):
@@ -130,14 +130,14 @@ def test_hello_of_another_version_is_read_as_far_as_the_version() -> None:
     U64,
     st.lists(st.builds(Member, U64, st.text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
 )
-def test_a_cluster_is_read_as_written(cluster_id: int, members: list[Member]) -> None:
+def test_cluster_round_trips(cluster_id: int, members: list[Member]) -> None:
     cluster = Cluster(cluster_id, tuple(members))
     ((kind, fields),) = read_all(FrameReader(1 << 16), [wire.cluster_frame(cluster)])
     assert kind == Kind.CLUSTER
     assert wire.read_cluster(fields) == cluster
 
 
-def test_length_and_checksum_stand_in_front() -> None:
+def test_frame_starts_with_length_and_checksum() -> None:
     whole = wire.frame(Kind.PONG, 3)
     assert whole == bytes.fromhex("00000003e3b28bdc") + msgpack.packb([8, 3])
 
@@ -145,7 +145,7 @@ def test_length_and_checksum_stand_in_front() -> None:
 def frames_before_the_damage(stream: bytes) -> list[bytes]:
     found: list[bytes] = []
     try:
-        # One by one: what came before an error was believed.
+        # Append one at a time to retain the frames accepted before an error.
         for packed in FrameReader(1 << 16).feed(stream):
             found.append(packed)  # noqa: PERF402
     except FrameError:
@@ -153,16 +153,16 @@ def frames_before_the_damage(stream: bytes) -> list[bytes]:
     return found
 
 
-def test_no_flipped_bit_makes_another_frame() -> None:
+def test_bit_flip_never_produces_a_valid_frame() -> None:
     whole = wire.frame(Kind.MESSAGES, [[1, 2, 3, [[7, 2, 0, b"value"], [8, 2, 0, b""]]]])
     for bit in range(8 * len(whole)):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
-        # With something behind it, so that a length that has grown is filled.
+        # Pad the stream so that an increased length can still be satisfied.
         assert frames_before_the_damage(bytes(damaged) + bytes(1 << 16)) == [], bit
 
 
-def test_no_lost_or_repeated_piece_makes_another_frame() -> None:
+def test_lost_or_duplicated_bytes_never_produce_a_new_frame() -> None:
     first, second = wire.frame(Kind.CALL, 1, "m", b"abc"), wire.frame(Kind.CALL, 2, "m", b"abd")
     stream = first + second
     sent = {first[8:], second[8:]}
