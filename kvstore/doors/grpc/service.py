@@ -39,7 +39,7 @@ def answers(name: str, *, learner: bool = False) -> Callable[[H], H]:
     """
 
     def mark(method: H) -> H:
-        vars(method)["answers"] = name, learner
+        vars(method)["rpc"] = name, learner
         return method
 
     return mark
@@ -67,7 +67,7 @@ class Service:
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods in `table`."""
         for method in vars(type(self)).values():
-            name, learner = getattr(method, "answers", ("", False))
+            name, learner = getattr(method, "rpc", ("", False))
             if name and isasyncgenfunction(method):
                 begin = partial(self._begin, message_types(self.path + name)[0], method)
                 self._guard.stream(table, self.path + name, begin, learner=learner)

@@ -119,7 +119,7 @@ class Keys(Group):
                 HTTPStatus.NOT_FOUND,
                 "not_found",
                 f"key {named(key)['key']!r:.200} not found{when}",
-                "List keys with GET /api/v1/keys?prefix=…",
+                "Use GET /api/v1/keys?prefix=… to list keys.",
             )
         kv = answer.kvs[0]
         tag = {"ETag": f'"{kv.mod_revision}"'}

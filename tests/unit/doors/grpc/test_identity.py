@@ -158,7 +158,7 @@ async def test_without_auth_only_local_callers_get_certificates(keys: Path) -> N
 @on_loop
 async def test_identity_requires_write_permission_on_the_service(keys: Path) -> None:
     member = await Member(keys).open()
-    await member.node.users._allow()
+    await member.node.users._allow("auth")
     order = {"key": b"/kvstore/services/shop/order/", "range_end": b"/kvstore/services/shop/order0"}
     one = {"key": b"/kvstore/services/shop/order/1"}
     for user, perm in (("root", None), ("order", order), ("reader", order), ("one", one)):
@@ -265,7 +265,7 @@ async def test_external_ca_can_sign(keys: Path, tmp_path: Path) -> None:
 
     for wrong in (users, Authority(tmp_path / "below", "below", above=users)):
         error = await refused(member.rotate(**given(wrong)))
-        assert "CN=users signs certificates of users or members" in error.message
+        assert "CN=users already signs user or member certificates" in error.message
     own = Authority(tmp_path / "own", "services", above=Authority(tmp_path / "root", "company"))
     told = await member.rotate(**given(own))
     signed = await member.sign()

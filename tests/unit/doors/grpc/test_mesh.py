@@ -115,7 +115,7 @@ def test_issuer_without_keys_is_rejected(client: Client) -> None:
     kind, name = "apiVersion: security.istio.io/v1\nkind: RequestAuthentication", "name: tokens"
     text = f"{kind}\nmetadata: {{{name}}}\nspec:\n  jwtRules:\n  - issuer: accounts\n"
     (problem,) = client.call(mesh.apply({"a.yaml": text})).problems
-    why = "without the issuer's keys its tokens prove nothing; add jwksUri"
+    why = "cannot verify tokens without the issuer's keys; add jwksUri"
     assert (problem.line, problem.field, problem.text) == (6, "spec.jwtRules[0]", why)
     assert not problem.is_warning
     # An invalid stored resource can still be deleted by its manifest.

@@ -95,5 +95,5 @@ async def test_nothing_is_granted_after_losing_leadership() -> None:
     log.is_leader = False
     with pytest.raises(EtcdError):
         await made.answer([[["c1", 1]], []])
-    with pytest.raises(EtcdError, match="unreadable"):
+    with pytest.raises(EtcdError, match="malformed"):
         await made.answer([[["c1", -1]], []])

@@ -359,7 +359,7 @@ async def test_busy_key_gets_advance_admission(tmp_path: Path) -> None:
         few = await made.key("carol", "few", per_day=100)
         assert await notes(few) == {"client": "carol", "plan": "few"}
         for wrong in ("0004", "-1", "x"):
-            with pytest.raises(EtcdError, match="unreadable"):
+            with pytest.raises(EtcdError, match="malformed"):
                 await calls.ask(CHECK, question(few, calls=wrong), NOBODY)
 
 

@@ -350,7 +350,7 @@ async def test_invalid_requests_close_the_stream_with_an_error(tmp_path: Path) -
         await client.say("Cluster", node="Shop/x/1")
         code, text = await client.end()
         assert code == "INVALID_ARGUMENT"
-        assert text.startswith("discovery: node 'Shop/x/1': the namespace name 'Shop' is not")
+        assert text.startswith("discovery: node 'Shop/x/1': namespace name 'Shop' is not")
         client = Client(member.channel)
         await client.say("Cluster")
         assert await client.end() == (
