@@ -30,7 +30,7 @@ _CHANGING = re.compile(
   | (?P<ID>\b[0-9a-f]{13,16}\b)
   | (?P<CLOCK>\b\d\d:\d\d:\d\d(?:\.\d{3})?\b)
   | (?P<AGE>\b\d+s\b)
-  | (?P<N>\d+(?=\ s\ are\ left))
+  | (?P<N>\d+(?=\ s\ until\ removal))
     """,
     re.VERBOSE,
 )

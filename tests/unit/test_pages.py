@@ -93,8 +93,8 @@ def test_what_runs_until_it_is_ended(typed: str, goes_on: bool) -> None:
 
 
 def test_what_changes_is_named() -> None:
-    line = "  revision 4, 0s ago  drained; 37 s are left until 2026-11-24T04:53:46.547Z"
-    assert plain(line) == "  revision REVISION, AGE ago  drained; N s are left until TIME"
+    line = "  revision 4, 0s ago  drained; 37 s until removal at 2026-11-24T04:53:46.547Z"
+    assert plain(line) == "  revision REVISION, AGE ago  drained; N s until removal at TIME"
     assert plain("2026-11-24T04:53:46.547Z  12        registered") == "TIME  REVISION  registered"
     assert plain("payment-1  127.0.0.1:8080  UP   10 s") == "payment-1  127.0.0.1:8080  UP  10 s"
 

@@ -45,7 +45,7 @@ async def test_the_commands_print_what_the_manual_shows(tmp_path: Path) -> None:
                 script = re.sub(r'(?<=If-Match: ")\d+', revision, script)
             if "/events?" in script:
                 register = commands[0].typed
-                put = "curl -s -X PUT $API/keys/app/colour -d blue"
+                put = "curl -s -X PUT $API/keys/app/color -d blue"
                 changes = f"{{ {register}; sleep 0.5; {put}; }} > /dev/null"
                 script = f"{script} -m 2 & sleep 0.5; {changes}; wait"
             said = await typed(f"{api}\n{script}")
