@@ -71,7 +71,7 @@ class Watchdog:
             silent = silent + 1 if self._rounds == seen else 0
             seen = self._rounds
             if self._ends or self._asked.is_set():
-                # The process has END_PATIENCE_LOOKS checks to exit, during which the loop stops
+                # The process has a limited number of checks to exit, during which the loop stops
                 # too.
                 ending += 1
                 if ending > END_PATIENCE_LOOKS:

@@ -53,7 +53,7 @@ class Newcomers:
         return {_LET_IN: let_in}
 
     async def place(self, asker: int) -> Place:
-        """Returns the status of a member that has no data, or only the leader for WHO_LEADS."""
+        """Returns the status of a member that has no data, or only the leader for `WHO_LEADS`."""
         node = self._node
         raft = self._running.core.raft
         filed = await self._filed_changes() if asker in raft.conf.voters else []

@@ -35,7 +35,7 @@ def is_rationed(root: Path = Path("/")) -> bool:
 
 
 class BusyPolling:
-    """Keeps an event loop polling for WRITES_FOLLOW_S after closely spaced writes."""
+    """Keeps an event loop polling for `WRITES_FOLLOW_S` after closely spaced writes."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, log_rests: Callable[[], bool]) -> None:
         """`log_rests` returns whether the WAL writer is idle."""

@@ -113,7 +113,7 @@ class MemberLoop:
         self._stored = False
         """Whether a WAL write has completed since the last turn."""
         self._apply_due = False
-        """Whether committed entries have waited for APPLY_PAUSE_S or are already being applied."""
+        """Whether committed entries have waited for `APPLY_PAUSE_S` or are being applied."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._next_tick = 0.0
         self._late_ticks = 0

@@ -95,7 +95,7 @@ def _pack(value: Any) -> bytes:
 
 
 def read_answer(answer: bytes) -> Any:
-    """Decodes a response. Raises the EtcdError that it carries, or UNREADABLE_ANSWER."""
+    """Decodes a response. Raises the EtcdError that it carries, or `UNREADABLE_ANSWER`."""
     try:
         fields = msgpack.unpackb(answer)
     except (ValueError, TypeError):

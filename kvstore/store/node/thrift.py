@@ -2,7 +2,7 @@
 
 A write or read waits only for the leader and the fastest followers. For each other follower it
 costs a message, a wakeup and possibly an fsync, and for the leader a message in each direction.
-Messages to those followers are therefore delayed by THRIFT_PAUSE_S: appends are merged into one,
+Messages to those followers are therefore delayed by `THRIFT_PAUSE_S`: appends are merged into one,
 and only the last ReadIndex heartbeat is sent. This is transparent to Raft, which tolerates delayed
 and lost messages. Commits and confirmations still require a majority.
 

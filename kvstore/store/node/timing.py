@@ -54,7 +54,7 @@ class Timing:
         """The number of election timeouts after which a busy disk is considered stalled.
 
         The election timeout is tuned for the network, not the disk, so this is at least
-        DISK_PATIENCE_S.
+        `DISK_PATIENCE_S`.
         """
         return max(WRITE_PATIENCE_TIMEOUTS, ceil(DISK_PATIENCE_S / self.election_s))
 

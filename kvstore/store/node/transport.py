@@ -101,7 +101,7 @@ class Cluster:
     cluster_id: int
     members: tuple[Member, ...]
     place: Place | None = None
-    """The requester's join status. None for ANYBODY, and from the earliest versions."""
+    """The requester's join status. None for `ANYBODY`, and from the earliest versions."""
 
 
 async def ready_at_once(_meta: SnapshotMeta, _path: Path) -> None:
@@ -128,7 +128,7 @@ class LocalMember:
     cluster: Callable[[], Cluster]
     """Returns the current member list for cluster queries."""
     place: TellPlace = knows_nobody
-    """Returns the join status of a requester other than ANYBODY."""
+    """Returns the join status of a requester other than `ANYBODY`."""
     removed: Callable[[int], bool] = lambda _member_id: False
     """Returns whether a member was removed, in which case it may never connect again."""
     on_removed: Callable[[], None] = lambda: None

@@ -79,9 +79,9 @@ class Kind(IntEnum):
     REFUSED = 3
     """reason"""
     ASK_CLUSTER = 4
-    """magic, requester ID (the earliest versions treat every ID as ANYBODY)"""
+    """magic, requester ID (the earliest versions treat every ID as `ANYBODY`)"""
     CLUSTER = 5
-    """cluster ID, members; except for ANYBODY also join state, term, leader ID"""
+    """cluster ID, members; except for `ANYBODY` also join state, term, leader ID"""
     MESSAGES = 6
     """Raft messages, encoded by `raft.messages.to_wire`"""
     PING = 7

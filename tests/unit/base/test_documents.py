@@ -96,7 +96,7 @@ def test_stream_yields_each_non_empty_document() -> None:
 def test_json_with_tabs_and_surrogate_pairs_is_parsed() -> None:
     (found,) = parse_yaml_stream(b'{\n\t"a": "\\ud83d\\ude00",\n\t"b": "\\ud83d"\n}', "x.json")
     assert found.pairs()["a"].text() == "\N{GRINNING FACE}"
-    with pytest.raises(BadDocument, match="b: .* unpaired surrogate"):
+    with pytest.raises(BadDocument, match=r"b: .* unpaired surrogate"):
         found.pairs()["b"].text()
 
 

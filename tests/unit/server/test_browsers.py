@@ -34,11 +34,11 @@ def test_origins_are_normalized_and_invalid_ones_warn(
 
 
 @pytest.mark.parametrize(
-    ("given", "notes_wanted"),
+    ("given", "expected_notes"),
     [("*", 0), ("good.example,127.0.0.1,::1", 0), ("http://good.example", 1), ("good:2379", 1)],
 )
-def test_hosts_with_scheme_or_port_warn(given: str, notes_wanted: int) -> None:
+def test_hosts_with_scheme_or_port_warn(given: str, expected_notes: int) -> None:
     notes: list[str] = []
     hosts = allowed_hosts(read_settings([f"--host-whitelist={given}"], {}), notes)
     assert ",".join(hosts) == given
-    assert len(notes) == notes_wanted
+    assert len(notes) == expected_notes

@@ -288,7 +288,7 @@ def test_dns_is_disabled_without_listen_dns() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flag", "sentence"),
+    ("flag", "message"),
     [
         ("--listen-dns=127.0.0.1", "127.0.0.1.*no port"),
         ("--listen-dns=ns.example:53", "requires an IP address"),
@@ -302,8 +302,8 @@ def test_dns_is_disabled_without_listen_dns() -> None:
         ("--dns-consul-datacenter=a.b", "single DNS label"),
     ],
 )
-def test_invalid_dns_flags_are_rejected(flag: str, sentence: str) -> None:
-    assert re.search(sentence, refusal(flag)), refusal(flag)
+def test_invalid_dns_flags_are_rejected(flag: str, message: str) -> None:
+    assert re.search(message, refusal(flag)), refusal(flag)
 
 
 def test_tls_settings_without_tls_are_accepted_with_a_warning(tmp_path: Path) -> None:

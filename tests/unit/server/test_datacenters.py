@@ -61,7 +61,7 @@ def test_unused_datacenter_flags_log_a_warning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "sentence"),
+    ("flags", "message"),
     [
         (["--remote-datacenter=http://10.0.0.2:8500"], "expected a value such as dc2=https://"),
         (["--remote-datacenter=a.b=http://10.0.0.2:8500"], "invalid item"),
@@ -82,8 +82,8 @@ def test_unused_datacenter_flags_log_a_warning() -> None:
         (["--remote-datacenter-ca-file=x"], "without --remote-datacenter"),
     ],
 )
-def test_invalid_datacenter_flags_are_rejected(flags: list[str], sentence: str) -> None:
-    assert sentence in refusal(*flags)
+def test_invalid_datacenter_flags_are_rejected(flags: list[str], message: str) -> None:
+    assert message in refusal(*flags)
 
 
 def test_server_forwards_to_a_remote_datacenter(log: Log, tmp_path: Path) -> None:

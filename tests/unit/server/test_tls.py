@@ -21,7 +21,7 @@ def config(*argv: str) -> ServerConfig:
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
-        (HTTPS, "https://127.0.0.1:2379 requires a certificate by --cert-file"),
+        (HTTPS, "https://127.0.0.1:2379 requires a certificate; set --cert-file"),
         ((*HTTPS, "--cert-file=a.pem"), "--cert-file is a.pem, but --key-file is missing"),
         ((*HTTPS, "--key-file=a.key"), "--key-file is a.key, but --cert-file is missing"),
         ((*HTTPS, *PAIR, "--tls-min-version=TLS1.1"), "unexpected TLS version 'TLS1.1' (must be"),

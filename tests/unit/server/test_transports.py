@@ -59,7 +59,7 @@ def test_transport_flag_is_accepted_and_ignored(value: str, tmp_path: Path) -> N
         (f"{file}:1: transport", [f"--config-file={file}"], {}),
     ):
         config = build_config(read_settings(argv, environ))
-        assert config.notes == (f"{origin} has no effect: there is one gRPC server",)
+        assert config.notes == (f"{origin} has no effect: there is only one implementation",)
         assert replace(config, notes=()) == plain
 
 

@@ -67,15 +67,15 @@ def test_only_the_last_write_of_a_burst_gets_a_notice() -> None:
 
 
 @pytest.mark.parametrize(
-    "question",
+    "client_message",
     [ForwardProposal(FOLLOWER, LEADER, 1, 1, 1, [b"x"]), ForwardRead(FOLLOWER, LEADER, 1, 9)],
 )
-def test_follower_with_clients_is_notified_immediately(question: Message) -> None:
+def test_follower_with_clients_is_notified_immediately(client_message: Message) -> None:
     world = _World()
     for index in range(1, 10):
         world.write(index, FOLLOWER, OTHER)
     before = len(world.told)
-    world.notices.received([question])
+    world.notices.received([client_message])
     assert world.told[before:] == [(FOLLOWER, 9)]
     for index in range(10, 20):
         world.write(index, FOLLOWER, OTHER)

@@ -180,10 +180,10 @@ async def test_failed_snapshot_installation_preserves_existing_data(
 
 
 @on_loop
-async def test_damage_in_old_entries_does_not_end_a_leader_whom_a_follower_asks_for_them(
+async def test_leader_survives_corruption_in_old_entries_that_a_follower_needs(
     tmp_path: Path,
 ) -> None:
-    """It ended whenever it led, and if nobody else could, there was no leader any more."""
+    """Regression test: the member stopped whenever it led, which could leave no leader."""
     settings = {"snapshot_catchup_entries": 5, "wal_segment_bytes": 64 * 1024}
     async with running(tmp_path, "a", "b", "c", **settings) as nodes:
         leader = await nodes.leader()

@@ -52,7 +52,7 @@ def news(
         network=others,
         timing=SimpleNamespace(election_s=1.0),
         told_removed=asyncio.Event(),
-        retire=lambda at_once: ended.append(at_once),
+        retire=lambda **options: ended.extend(options.values()),
     )
     return MemberNews(node, running), ended
 
@@ -102,8 +102,8 @@ def test_learners_are_not_queried() -> None:
     assert others.asked == ["n1"]
 
 
-@pytest.mark.parametrize("question", [None, 1, [], [1], [1, 2, 3], ["a", "b"]])
-def test_malformed_requests_are_rejected(question: object) -> None:
+@pytest.mark.parametrize("payload", [None, 1, [], [1], [1, 2, 3], ["a", "b"]])
+def test_malformed_requests_are_rejected(payload: object) -> None:
     found, _ = news(Others(), {}, removed=False)
     with pytest.raises(EtcdError, match="malformed peer request"):
-        asyncio.run(found.answer_table()["committed"](question))  # type: ignore[arg-type]
+        asyncio.run(found.answer_table()["committed"](payload))  # type: ignore[arg-type]

@@ -140,10 +140,10 @@ async def _at_rest(nodes: Nodes) -> tuple[Node, Node]:
     return leader, follower
 
 
-@pytest.mark.parametrize("somebody_waits", [False, True])
+@pytest.mark.parametrize("client_waits", [False, True])
 @on_loop
 async def test_follower_persists_before_applying_unless_a_client_is_waiting(
-    tmp_path: Path, somebody_waits: bool
+    tmp_path: Path, client_waits: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _at_rest(nodes)
@@ -163,7 +163,7 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
         assert disk.waiting
         assert applier.applied_index == before
 
-        if somebody_waits:
+        if client_waits:
             waiting = asyncio.ensure_future(put(follower, b"4"))
             await until(lambda: applier.applied_index == before + 1)
             nodes.network.untold.clear()
@@ -174,27 +174,27 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
             await until(lambda: applier.applied_index == before + 1)
 
 
-@pytest.mark.parametrize("who", ["nobody", "reader", "local reader", "watcher", "writer"])
+@pytest.mark.parametrize("client_kind", ["none", "reader", "local reader", "watcher", "writer"])
 @on_loop
 async def test_follower_batches_commits_unless_a_client_needs_them(
-    tmp_path: Path, who: str
+    tmp_path: Path, client_kind: str
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _at_rest(nodes)
         core = follower.running.core
         before = core.applier.applied_index
 
-        with patch("kvstore.store.node.loop.APPLY_PAUSE_S", 1.5 if who == "nobody" else 60.0):
-            if who == "watcher":
+        with patch("kvstore.store.node.loop.APPLY_PAUSE_S", 1.5 if client_kind == "none" else 60.0):
+            if client_kind == "watcher":
                 follower.watches.open(lambda: None)
             follower.answer_first(lambda: None)
-            await put(follower if who == "writer" else leader, b"2")
+            await put(follower if client_kind == "writer" else leader, b"2")
             await until(lambda: core.raft.commit_index > before)
-            if who == "nobody":
+            if client_kind == "none":
                 await asyncio.sleep(0.1)
                 assert core.applier.applied_index == before
-            elif "reader" in who:
-                answer = await get(follower, b"2", serializable=who == "local reader")
+            elif "reader" in client_kind:
+                answer = await get(follower, b"2", serializable=client_kind == "local reader")
                 assert answer.count == 1
             await until(lambda: core.applier.applied_index > before)
 

@@ -47,7 +47,7 @@ def test_expired_requests_are_removed_from_table_and_queue() -> None:
 
 def test_requests_queued_too_long_are_rejected() -> None:
     proposals = Proposals(RequestIds(1, 1), 10.0)
-    proposals.enqueue(9, b"nobody waits for this one")
+    proposals.enqueue(9, b"no pending request")
     for number in range(1, 5):
         proposals.wait(number, lambda value, error: None, float(number))
         proposals.enqueue(number, b"x")

@@ -48,7 +48,7 @@ async def test_ids_depend_on_all_restore_inputs(tmp_path: Path) -> None:
         old = {node.cluster_id for node in nodes.by_name.values()}
         old_members = {node.member_id for node in nodes.by_name.values()}
         backup = await snapshot_of(nodes, tmp_path, "backup")
-        await put(nodes.by_name["a"], b"k", b"by mistake")
+        await put(nodes.by_name["a"], b"k", b"bad")
         later = await snapshot_of(nodes, tmp_path, "later")
     first = restored(backup, tmp_path / "a1")
     assert restored(backup, tmp_path / "a2") == first

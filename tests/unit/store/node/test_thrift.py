@@ -75,11 +75,11 @@ def test_follower_outside_the_quorum_gets_merged_appends() -> None:
     assert leader.sent[SLOW] == [Append(LEADER, SLOW, 1, 1, 1, 3, entries)]
 
 
-@pytest.mark.parametrize(("voters", "at_once"), [(2, 1), (3, 1), (4, 2), (5, 2), (7, 3)])
-def test_majority_gets_each_write_immediately(voters: int, at_once: int) -> None:
+@pytest.mark.parametrize(("voters", "immediate"), [(2, 1), (3, 1), (4, 2), (5, 2), (7, 3)])
+def test_majority_gets_each_write_immediately(voters: int, immediate: int) -> None:
     leader = Leader(tuple(range(1, voters + 1)))
     leader.write()
-    assert [peer for peer in leader.voters[1:] if leader.sent[peer]] == [*range(2, 2 + at_once)]
+    assert [peer for peer in leader.voters[1:] if leader.sent[peer]] == [*range(2, 2 + immediate)]
 
 
 def test_isolated_write_or_read_goes_to_all_followers() -> None:

@@ -29,7 +29,7 @@ def test_majority_reports_the_command_that_replaces_the_stale_member() -> None:
 def test_member_without_a_majority_gives_no_advice() -> None:
     said = refusal_of_another_cluster(OLD, RESTORED, has_majority=False)
     assert said == "cluster bad is not this member's cluster 900d"
-    elsewhere = OLD._replace(peer_urls=("http://stranger:2380",))
+    elsewhere = OLD._replace(peer_urls=("http://unknown:2380",))
     assert refusal_of_another_cluster(elsewhere, RESTORED, has_majority=True) == said
 
 

@@ -148,7 +148,7 @@ GARBAGE = {
     "messages first": wire.frame(Kind.MESSAGES, [to_wire(heartbeat(2, 1))]),
     "magic": wire.frame(Kind.HELLO, "etcd", 1, 1, CLUSTER, 2, 1, []),
     "short hello": wire.frame(Kind.HELLO, wire.MAGIC, 1),
-    "question": wire.frame(Kind.ASK_CLUSTER, "etcd", 1),
+    "cluster request": wire.frame(Kind.ASK_CLUSTER, "etcd", 1),
 }
 
 
@@ -172,12 +172,12 @@ async def test_garbage_instead_of_a_handshake_closes_the_connection_and_logs_onc
 
 
 REFUSED = {
-    "version": ({"version": 2}, "protocol version 2; expected 1"),
+    "version": ({"version": 2}, "unsupported peer protocol version 2; expected 1"),
     "purpose": ({"purpose": 7}, "no connection serves the purpose 7"),
     "cluster": ({"cluster_id": 5}, "cluster 5 is not this member's cluster c1"),
     "target": ({"target": 8}, "this is member 1, not member 8"),
     "itself": ({"sender": 1}, "1 is not the ID of another member"),
-    "nobody": ({"sender": 0}, "0 is not the ID of another member"),
+    "zero": ({"sender": 0}, "0 is not the ID of another member"),
     "unknown": ({"sender": 66, "peer_urls": ()}, "member 42 is unknown"),
 }
 
@@ -287,7 +287,7 @@ async def test_rpc_errors_preserve_code_and_message(
             await one.peers.call(2, "refuse", b"", 5.0)
         assert caught.value == LEASE_NOT_FOUND
         with pytest.raises(EtcdError) as caught:
-            await one.peers.call(2, "unheard", b"", 5.0)
+            await one.peers.call(2, "missing", b"", 5.0)
         assert caught.value.code == Code.UNIMPLEMENTED
         with pytest.raises(EtcdError) as caught:
             await one.peers.call(2, "break", b"", 5.0)
@@ -343,7 +343,7 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
         assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
         assert await TcpNetwork().fetch_cluster(one.url) == Cluster(CLUSTER, (one.member(),))
         assert one.peers.ports == []
-        with pytest.raises(OSError, match=r"peers on .*/1.sock: in use by another process"):
+        with pytest.raises(OSError, match=r"peers on .*/1.sock: .* in use by another process"):
             await Station(1, tmp_path, scheme="unix").peers.start()
         assert await one.peers.call(2, "echo", b"a", 5.0) == b"aa"
     assert not [name for name in os.listdir(tmp_path) if name.endswith(".sock")]
