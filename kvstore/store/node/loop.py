@@ -268,8 +268,8 @@ class MemberLoop:
         The leader waits for a follower's WAL write, and the WAL thread needs the GIL to start.
         Unless a local client is waiting, a follower therefore gives the write priority, but still
         applies after each write so that applying cannot starve. Without watchers, it defers the
-        apply by APPLY_PAUSE_S and batches all entries committed by then. Where members share CPUs,
-        a follower that keeps working after its acknowledgment delays the leader's reading of it.
+        apply by `APPLY_PAUSE_S` and batches all entries committed by then. If members share CPUs,
+        a follower that keeps working after its acknowledgment delays the leader in reading it.
         """
         core = self.core
         if (
