@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 
@@ -13,15 +14,19 @@ HEADER = """\
 # Command reference
 
 This page is generated from the `--help` output of each command. For conventions, examples and exit
-codes, see the [CLI overview](cli.md).
+codes, see the [CLI overview](cli.md). Global options are listed only once, under `kvstore`.
 """
+GLOBAL_OPTIONS = re.compile(r"\n\nGlobal options:(?:\n  .*)+")
 
 
 def sections(context: click.Context, depth: int = 0) -> Iterator[str]:
     """Yields a section for the context's command and for each visible subcommand."""
     command = context.command
     heading = "##" if depth <= 1 else "###"
-    yield f"{heading} {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
+    text = command.get_help(context)
+    if depth > 0:
+        text = GLOBAL_OPTIONS.sub("", text)
+    yield f"{heading} {context.command_path}\n\n```text\n{text}\n```\n"
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             child = command.get_command(context, name)

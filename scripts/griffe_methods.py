@@ -12,6 +12,7 @@ from griffe import (
     Attribute,
     Class,
     Docstring,
+    ExprAttribute,
     ExprCall,
     ExprSubscript,
     Extension,
@@ -20,8 +21,6 @@ from griffe import (
     Parameter,
     Parameters,
 )
-
-WRAPPERS = ("as_method", "awaited")
 
 
 def classes_in(module: Module) -> Iterator[Class]:
@@ -36,11 +35,14 @@ def classes_in(module: Module) -> Iterator[Class]:
 def wrapped_function(attribute: Attribute) -> Function | None:
     """Returns the function that the attribute wraps, or None for an ordinary attribute."""
     call = attribute.value
-    if not isinstance(call, ExprCall) or str(call.function) not in WRAPPERS:
+    if not isinstance(call, ExprCall) or not call.canonical_path.startswith("kvstore.client."):
+        return None
+    if len(call.arguments) != 1 or not isinstance(call.arguments[0], ExprAttribute):
         return None
     owner, _, name = call.arguments[0].canonical_path.rpartition(".")
     member = attribute.modules_collection[owner].all_members[name]
-    return member.final_target if member.is_alias else member
+    target = member.final_target if member.is_alias else member
+    return target if isinstance(target, Function) else None
 
 
 def as_method(name: str, function: Function, owner: Class) -> Function:
