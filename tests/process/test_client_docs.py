@@ -1,4 +1,4 @@
-"""The Python client's pages are true: their examples run, and print what they say they print."""
+"""Runs the examples in the Python client's guides and checks their output."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-"""The tours of docs/tutorials/service-discovery.md, docs/tutorials/mesh-policies.md and
-docs/tutorials/api-gateway.md, the start of README.md
-and docs/reference/cli.md, typed.
+"""Runs the commands in the README, the tutorials and the CLI overview, and checks their output.
 
-Their commands run in one cluster, started as the tour starts it, and print what is shown there.
+All tests share one cluster, started with the command from the service discovery tutorial.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ MESH, GATEWAY = ROOT / "docs/tutorials/mesh-policies.md", ROOT / "docs/tutorials
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
-    """A cluster as the tour begins it, but for its ports."""
+    """Starts the tutorial's cluster on free ports."""
     terminals = Terminals(tmp_path_factory.mktemp("tour"))
     shown = Page(SERVICES).take("kvstore local")
     try:
@@ -56,7 +54,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminals]:
 
 @pytest.fixture
 def terminals(cluster: Terminals) -> Iterator[Terminals]:
-    """Without services; what a page began is ended behind it."""
+    """Yields the shared cluster, then stops the test's commands and deletes its services."""
     yield cluster
     cluster.end()
     with Client(cluster.endpoints) as client:
@@ -70,7 +68,7 @@ def client(terminals: Terminals) -> Iterator[Client]:
         yield client
 
 
-def test_the_tour_of_services(terminals: Terminals, client: Client) -> None:
+def test_service_discovery_tutorial(terminals: Terminals, client: Client) -> None:
     page = Page(SERVICES)
     page.take("kvstore local")
     terminals.begin(page.take("kvstore service register payment")).says()
@@ -115,7 +113,7 @@ def test_the_tour_of_services(terminals: Terminals, client: Client) -> None:
 
 
 def while_it_falls_silent(page: Page, terminals: Terminals) -> None:
-    """What changes nothing of the services, in the ten seconds that have to pass anyway."""
+    """Runs the read-only commands during the ten seconds until the killed instance expires."""
     terminals.run(page.take("kvstore service register payment --port 8080 -n"))
     terminals.run(page.take("kvstore service status payment payment-1 "))
     found = terminals.run(page.take("kvstore service get payment -w json"))
@@ -127,11 +125,11 @@ def while_it_falls_silent(page: Page, terminals: Terminals) -> None:
     )
     unchecked = page.take("kvstore service register db --address 10.0.1.9")
     said = terminals.run(replace(unchecked, typed=f"! {unchecked.typed}"))
-    assert "--enable-agentless-checks" in said  # as the page says: this cluster is without
+    assert "--enable-agentless-checks" in said  # The page says that this flag is required.
 
 
 def for_scripts(page: Page, terminals: Terminals) -> Running:
-    """What is named in the table of JSON is in it; the watch sees only who gets requests."""
+    """Checks the documented JSON fields, and returns a running watch of the healthy instances."""
     rows = re.findall(r"^\| `((get|watch|history) .*?)` \| (.*) \|$", page.text, re.MULTILINE)
     assert [kind for _, kind, _ in rows] == ["get", "watch", "history"]
     for words, kind, meaning in rows:
@@ -153,20 +151,20 @@ def for_scripts(page: Page, terminals: Terminals) -> Running:
 
 
 def every_way_to_register(page: Page, terminals: Terminals, client: Client) -> None:
-    """The table of section Register; the program that the agent starts is any."""
+    """Runs each documented registration method, with a stub as the agent's application."""
     program = terminals.directory / "payment"
     program.write_text("#!/bin/sh\nexec sleep 600\n")
     program.chmod(0o755)
     before = len(client.registry.get_instances("payment"))
     agent = terminals.begin(page.take("kvstore agent run")).says()
-    page.take("kvstore agent containers")  # wants Docker: see test_agent_containers.py
+    page.take("kvstore agent containers")  # Needs Docker; see test_agent_containers.py.
     page.take("kvstore agent kubernetes")  # see test_kubernetes_agent.py
     terminals.begin(page.take("kvstore service register payment --port 8080 --heartbeat")).says()
     (in_python,) = re.findall(r"^\| `(client\..*?)` \|", page.text, re.MULTILINE)
     registration = eval(in_python, {"client": client})
     until(lambda: len(client.registry.get_instances("payment")) == before + 3)
     registration.deregister()
-    agent.interrupt()  # DNS was asked, and cannot acknowledge: it drains for five seconds
+    agent.interrupt()  # DNS clients cannot acknowledge, so the drain takes five seconds.
 
     terminals.run(page.take("kvstore service register db --address db.example.org"))
     told = json.dumps(to_json(client.registry.get_instances("payment").instances[0]))
@@ -179,7 +177,7 @@ def every_way_to_register(page: Page, terminals: Terminals, client: Client) -> N
 
 
 def fall_silent(client: Client, prefix: str) -> None:
-    """Instances of `payment`, enough for its guard; returns when it holds them."""
+    """Lets enough `payment` instances expire to trigger self-preservation, and waits for it."""
     for number in range(4):
         client.registry.register_instance(
             instance("payment", f"{prefix}-{number}", ttl_s=1, grace_s=1)
@@ -191,7 +189,7 @@ def instance(service: str, id: str, **times_s: Any) -> Instance:
     return Instance(service=service, id=id, address="127.0.0.1", ports={"main": 1}, **times_s)
 
 
-def test_the_policies_of_the_mesh(terminals: Terminals) -> None:
+def test_mesh_policies_tutorial(terminals: Terminals) -> None:
     page = Page(MESH)
     for name, text in re.findall(
         r"^```yaml\n# (\S+)\n(.*?)^```", page.text, re.DOTALL | re.MULTILINE
@@ -203,7 +201,7 @@ def test_the_policies_of_the_mesh(terminals: Terminals) -> None:
 
 
 @pytest.mark.nightly
-def test_a_gateway(terminals: Terminals, client: Client) -> None:
+def test_api_gateway_tutorial(terminals: Terminals, client: Client) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     envoy()
     terminals.move(8080, 8081)
@@ -217,21 +215,21 @@ def test_a_gateway(terminals: Terminals, client: Client) -> None:
     terminals.finish()
 
 
-def test_the_command_line(terminals: Terminals) -> None:
+def test_cli_overview(terminals: Terminals) -> None:
     page = Page(CLI)
     server = page.take("kvstore serve")
-    assert "..." in server.typed  # names other machines, and is not all that is to be typed
+    assert "..." in server.typed  # An incomplete command for other hosts.
     for command in page.rest():
         terminals.play(command)
     terminals.finish()
 
 
-def test_the_readme(
+def test_readme(
     terminals: Terminals, client: Client, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     require("etcdctl")
     page = Page(README)
-    first = client.status().header.revision + 1  # in the page: 2
+    first = client.status().header.revision + 1  # The page shows revision 2.
     for command in page.before("kvstore get greeting --rev"):
         terminals.play(command)
     past = page.take("kvstore get greeting --rev")
@@ -248,7 +246,7 @@ def test_the_readme(
 
 
 def kill_the_leader(terminals: Terminals, client: Client, told: Command) -> None:
-    """The others say what is shown, in any order, and whichever they are."""
+    """Kills the leader and checks that the survivors log the documented lines, in any order."""
     status = [client.status(endpoint=each) for each in terminals.endpoints.split(",")]
     leads = [each.leader == each.header.member_id for each in status].index(True)
     name = terminals.members[leads].name
@@ -262,10 +260,10 @@ def kill_the_leader(terminals: Terminals, client: Client, told: Command) -> None
     try:
         until(lambda: not untold())
     except AssertionError:
-        terminals.fail(told, f"not said: {untold()}", terminals.cluster.text()[before:])
+        terminals.fail(told, f"missing log lines: {untold()}", terminals.cluster.text()[before:])
     assert f"local  {name} has exited" in terminals.cluster.text()
 
 
 def of_any(line: str) -> str:
-    """A line of the cluster, whichever member says it, of whichever term."""
+    """Normalizes the member name and term in a log line."""
     return re.sub(r"\b(node|term )\d+", r"\1N", plain(line))

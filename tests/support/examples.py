@@ -1,4 +1,4 @@
-"""Runs the examples of a document: they must print what they say they print."""
+"""Runs the Python examples in a page and checks their documented output."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def run_examples(
     *,
     at_least: int = 9,
 ) -> dict[str, Any]:
-    """Run the Python blocks one after the other against `endpoint`; returns their names.
+    """Runs the Python blocks in order and returns their shared namespace.
 
-    `endpoint` may be several, separated by commas.
+    `endpoint` can be a comma-separated list.
     """
     blocks = re.findall(r"```python\n(.*?)```", document.read_text(), re.DOTALL)
     assert len(blocks) >= at_least

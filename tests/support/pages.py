@@ -1,7 +1,7 @@
-"""Documents as scripts: the commands that they show, with what these print.
+"""Parses the commands and their expected output from a documentation page.
 
-What is different each time (times, ages, ids, revisions) has to be of its kind only, and to be the
-same wherever the document shows the same. Widths of columns follow what stands in them.
+Times, ages, IDs and revisions are compared by kind, but a value that a page shows twice must also
+be the same in both outputs. Column widths are ignored.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ _CHANGING = re.compile(
     re.VERBOSE,
 )
 _BOUND = ("TIME", "REVISION", "ID")
-"""The same wherever the same is shown."""
+"""Kinds of values that must be consistent across a page."""
 
 
 @dataclass(frozen=True)
 class Command:
-    """What is typed, and the lines that are shown under it; None where a form shows none."""
+    """A documented command. `said` is its expected output, or None if the page shows none."""
 
     page: str
     line: int
@@ -49,11 +49,12 @@ class Command:
 
     @property
     def goes_on(self) -> bool:
-        """It runs until it is ended."""
+        """Whether the command runs until it is interrupted."""
         return _GOES_ON.search(re.sub(r"\s+# .*", "", self.typed)) is not None
 
     def begins(self, words: str) -> bool:
-        """So; without words: what is said without a command."""
+        """Returns whether the command has this prefix. An empty prefix matches output without a
+        command."""
         return self.typed.startswith(words) if words else not self.typed
 
     @property
@@ -62,9 +63,9 @@ class Command:
 
 
 class Page:
-    """The commands of a document in their order; each is taken once.
+    """The commands of a page, in order. Each can be taken once.
 
-    They stand in console blocks, indented, or at the front of a table's row.
+    Commands appear in console blocks, in indented blocks or in the first cell of a table row.
     """
 
     def __init__(self, path: Path) -> None:
@@ -73,26 +74,26 @@ class Page:
         self._left = list(_commands(self.name, self.text.split("\n")))
 
     def take(self, beginning: str) -> Command:
-        """The first that begins so and is not taken yet."""
+        """Removes and returns the first command with this prefix."""
         for command in self._left:
             if command.begins(beginning):
                 self._left.remove(command)
                 return command
-        raise AssertionError(f"{self.name} shows no more `{beginning}`")
+        raise AssertionError(f"{self.name} has no remaining command `{beginning}`")
 
     def before(self, beginning: str) -> list[Command]:
-        """Takes all in front of the first that begins so."""
+        """Removes and returns all commands before the first one with this prefix."""
         ends = [n for n, each in enumerate(self._left) if each.begins(beginning)]
-        assert ends, f"{self.name} shows no more `{beginning}`"
+        assert ends, f"{self.name} has no remaining command `{beginning}`"
         taken, self._left = self._left[: ends[0]], self._left[ends[0] :]
         return taken
 
     def command(self, typed: str, words: str) -> Command:
-        """One that stands in a sentence or a cell, as these words."""
+        """Returns a command that the page mentions inline as `words`."""
         return Command(self.name, self.text[: self.text.index(words)].count("\n") + 1, typed)
 
     def rest(self) -> list[Command]:
-        """Takes all that are left."""
+        """Removes and returns all remaining commands."""
         taken, self._left = self._left, []
         return taken
 
@@ -115,7 +116,7 @@ def _commands(page: str, lines: Sequence[str]) -> Iterator[Command]:
 
 
 def _console(page: str, numbered: Sequence[tuple[int, str]]) -> Iterator[Command]:
-    """What follows a `$`, and the lines up to the next; two terminals may stand side by side."""
+    """Parses a console block, which can show two terminals side by side."""
     lines: list[tuple[int, str]] = []
     width = 0
     for number, line in numbered:
@@ -128,12 +129,12 @@ def _console(page: str, numbered: Sequence[tuple[int, str]]) -> Iterator[Command
                 yield from _one_terminal(page, [(n, each[part]) for n, each in side_by_side])
             width = 0
         lines.append((number, line))
-    assert not width, f"{page}: no empty line behind two terminals"
+    assert not width, f"{page}: expected an empty line after side-by-side terminals"
     yield from _one_terminal(page, lines)
 
 
 def _one_terminal(page: str, numbered: Iterable[tuple[int, str]]) -> Iterator[Command]:
-    """Lines in front of the first `$` are said by what runs already: a command without a text."""
+    """Parses one terminal. Output before the first `$` belongs to an empty command."""
     typed, begin, said = "", 0, list[str]()
     for number, line in numbered:
         if line.startswith("$ "):
@@ -148,7 +149,7 @@ def _one_terminal(page: str, numbered: Iterable[tuple[int, str]]) -> Iterator[Co
 
 
 def _indented(page: str, first: int, lines: Sequence[str]) -> Iterator[Command]:
-    """Commands alone; one may go on over lines, by a backslash or as a document in the shell."""
+    """Parses commands without output, including line continuations and here-documents."""
     at = 0
     while at < len(lines):
         begin = at
@@ -162,18 +163,18 @@ def _indented(page: str, first: int, lines: Sequence[str]) -> Iterator[Command]:
 
 
 def plain(line: str) -> str:
-    """A line with names in place of what is different each time."""
+    """Replaces the variable parts of a line with placeholders."""
     return re.sub(r" {2,}", "  ", _CHANGING.sub(lambda found: found.lastgroup or "", line)).rstrip()
 
 
 class Pairs:
-    """What the documents show, beside what it was here: the same stands for the same."""
+    """Compares documented and actual output, mapping each documented value to one actual value."""
 
     def __init__(self) -> None:
         self._here: dict[tuple[str, str], str] = {}
 
     def differences(self, shown: Sequence[str], printed: Sequence[str]) -> str:
-        """In what these lines differ, for people; empty if they are alike."""
+        """Returns a description of the differences, or an empty string if there are none."""
         wanted, found = [plain(each) for each in shown], [plain(each) for each in printed]
         if wanted != found:
             return "\n".join(difflib.unified_diff(wanted, found, "shown", "printed", lineterm=""))
@@ -193,7 +194,8 @@ def _bound(lines: Iterable[str]) -> Iterator[tuple[str, str]]:
 
 
 def _same(kind: str, one: str, other: str) -> bool:
-    """A change has a time of its own, and its entry in the history another, close by."""
+    """Returns whether two values match. A change and its history entry have slightly different
+    times."""
     if kind != "TIME":
         return one == other
     apart = datetime.fromisoformat(one) - datetime.fromisoformat(other)

@@ -1,4 +1,4 @@
-"""Terminals in which the commands of documents are typed, at a cluster with ports of its own."""
+"""Runs documented commands against a cluster on free ports."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from tests.support.traffic import watchers
 __all__ = ("Running", "Screen", "Terminals")
 
 WAIT_S = 30.0
-"""How long anything may take; a machine that is busy with other things needs its time."""
+"""Timeout for any step; generous because the host may be busy."""
 FOREIGN = ("dig", "etcdctl", "jq")
-"""Tools that not every machine has."""
+"""Optional external tools."""
 
 
 class Terminals:
-    """A directory whose shell has this tree's `kvstore`, and what was begun in it.
+    """A working directory with this checkout's `kvstore` on PATH, and the commands running in it.
 
-    The documents show the usual ports; here they are read as those of a cluster beside others.
+    The default ports in the documentation are mapped to free ports.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -57,7 +57,7 @@ class Terminals:
         self._begun: list[Running] = []
         self._numbers = itertools.count()
         self.missing: set[str] = set()
-        """Foreign tools whose commands were left out."""
+        """Missing tools whose commands were skipped."""
         tools = _command(directory / "bin", preloaded.shell_command())
         own = ("KVSTORE_", "ETCDCTL_")
         self.environment = {
@@ -71,7 +71,7 @@ class Terminals:
 
     @property
     def endpoint(self) -> str:
-        """Of the first member, whom one asks who says nothing else."""
+        """The first member's endpoint, which commands use by default."""
         return f"127.0.0.1:{self.members[0].client}"
 
     @property
@@ -79,17 +79,17 @@ class Terminals:
         return ",".join(f"127.0.0.1:{each.client}" for each in self.members)
 
     def move(self, *ports: int) -> None:
-        """These are others here, too: somebody else may have them."""
+        """Maps additional documented ports to free ports."""
         self._ports |= dict(zip(map(str, ports), map(str, free_ports(len(ports))), strict=True))
 
     def here(self, text: str) -> str:
-        """A text of a document with the ports that are meant here."""
+        """Replaces the documented ports in `text` with the actual ports."""
         return re.sub(r"\b\d+\b", lambda found: self._ports.get(found[0], found[0]), text)
 
     def play(self, command: Command, given: str = "") -> str:
-        """Runs a command to its end, or begins it, and compares; what it has printed so far.
+        """Runs or starts a command, checks its output and returns the output so far.
 
-        A watch of keys says nothing before they change: `finish` compares it.
+        A key watch prints nothing until a key changes, so `finish` checks its output.
         """
         if not command.goes_on:
             return self.run(command, given)
@@ -97,7 +97,7 @@ class Terminals:
         return running.text() if running.silent else running.says().text()
 
     def run(self, command: Command, given: str = "") -> str:
-        """To its end: it must print what is shown, no more and no less, and fail only as shown."""
+        """Runs a command to completion. Its output and success or failure must match the page."""
         if missing := {each for each in _tools(command) if shutil.which(each) is None}:
             self.missing |= missing
             return ""
@@ -115,76 +115,78 @@ class Terminals:
         refused = any(line.startswith("Error: ") for line in command.said or ())
         self.compare(command, command.said, _lines(done.stdout), done.stdout)
         if (done.returncode != 0) is not refused:
-            self.fail(command, f"it ended with {done.returncode}", done.stdout)
+            self.fail(command, f"exited with code {done.returncode}", done.stdout)
         return done.stdout
 
     def begin(self, command: Command) -> Running:
-        """Begins what runs until it is ended; returns when a watch is at work."""
+        """Starts a long-running command. For a key watch, waits until the watch is established."""
         before = self._watchers() if self._begun else 0
         running = Running(self, command, next(self._numbers))
         self._begun.append(running)
         if running.silent:
-            until(lambda: self._watchers() > before, "a watch is at work")
+            until(lambda: self._watchers() > before, "the watch is established")
         return running
 
     def compare(
         self, command: Command, shown: Sequence[str] | None, printed: Sequence[str], text: str
     ) -> None:
-        """Fails with the differences; what comes in no order may come in any."""
+        """Fails if the output differs from the page. The order of `dig` records is ignored."""
         if shown is None:
             return
         wanted = [self.here(line) for line in shown]
         if command.typed.startswith("dig "):
             wanted, printed = sorted(wanted), sorted(printed)
         if differences := self._pairs.differences(wanted, printed):
-            self.fail(command, f"it prints otherwise:\n{differences}", text)
+            self.fail(command, f"unexpected output:\n{differences}", text)
 
     @staticmethod
     def fail(command: Command, why: str, text: str) -> None:
-        pytest.fail(f"{command.place}: {why}\n\nall that it printed:\n{text}", pytrace=False)
+        pytest.fail(f"{command.place}: {why}\n\nfull output:\n{text}", pytrace=False)
 
     @property
     def cluster(self) -> Running:
-        """What was begun first."""
+        """The `kvstore local` command, which is started first."""
         return self._begun[0]
 
     def member(self, name: str) -> int:
-        """The process id of a member."""
+        """Returns a member's process ID."""
         parent = self.cluster.process.pid
         for pid in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
             if any(f"/{name}/" in os.readlink(each) for each in Path(f"/proc/{pid}/fd").iterdir()):
                 return int(pid)
-        raise AssertionError(f"{name} does not run")
+        raise AssertionError(f"{name} is not running")
 
     def _typed(self, command: Command) -> str:
-        """As it is typed here; etcdctl minds a variable beside a flag, so it gets a flag."""
+        """Returns the shell command to run. etcdctl gets a flag, as it rejects a flag plus a
+        variable."""
         flag = f"etcdctl --endpoints={self.endpoint} "
         return re.sub(r"\betcdctl (?!--endpoints)", flag, self.here(command.typed))
 
     def _watchers(self) -> int:
-        """How many watch through the first member."""
+        """Returns the number of watchers on the first member."""
         return watchers(f"http://127.0.0.1:{self.members[0].http}")
 
     def finish(self) -> None:
-        """Ends all but the cluster, and compares; all must have run until now."""
+        """Interrupts all commands except the cluster and checks their output. None may have
+        exited."""
         for running in self._begun[1:]:
             running.interrupt()
         for running in self._begun[1:]:
             running.finish()
 
     def end(self) -> None:
-        """Ends all but the cluster, whatever has happened."""
+        """Stops all commands except the cluster, without checks."""
         _end(self._begun[1:])
         del self._begun[1:]
 
     def close(self) -> None:
-        """Ends all; the cluster last."""
+        """Stops all commands, and then the cluster."""
         self.end()
         _end(self._begun)
 
 
 def _command(directory: Path, program: str) -> Path:
-    """A directory for PATH, with `kvstore`."""
+    """Creates a directory with a `kvstore` wrapper script, for use in PATH."""
     directory.mkdir()
     (directory / "kvstore").write_text(f'#!/bin/sh\nexec {program} "$@"\n')
     (directory / "kvstore").chmod(0o755)
@@ -199,11 +201,11 @@ def _end(begun: Sequence[Running]) -> None:
 
 
 def _free_members(directory: Path) -> tuple[MemberPorts, ...]:
-    """Ten apart, all among the ports that this process has for itself."""
+    """Returns ports for three members, ten apart, from this process's port range."""
     while True:
         first, *_, last = free_ports(6)
         if last - first != 20:
-            continue  # not side by side: somebody has one in between
+            continue  # A port in between is in use.
         with suppress(LayoutError):
             return choose_layout(directory, 3, first).members
 
@@ -217,7 +219,7 @@ def _lines(text: str) -> list[str]:
 
 
 class Running:
-    """A command that runs until it is ended, and what it has printed so far."""
+    """A long-running command and its output."""
 
     def __init__(self, terminals: Terminals, command: Command, number: int) -> None:
         self.command = command
@@ -226,7 +228,7 @@ class Running:
         self._log = terminals.directory / f"terminal-{number}.log"
         typed = terminals.here(command.typed).removesuffix("&")
         words = ["bash", "-c", f"exec {typed}"]
-        if typed.startswith("kvstore local"):  # members are looked for among its children
+        if typed.startswith("kvstore local"):  # `member` searches this process's children.
             words = [sys.executable, "-m", "kvstore.cli.main", *shlex.split(typed)[1:]]
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
@@ -240,61 +242,61 @@ class Running:
 
     @property
     def silent(self) -> bool:
-        """Watches keys: says nothing before one changes."""
+        """Whether this is a key watch, which prints nothing until a key changes."""
         return self.command.typed.startswith("kvstore watch")
 
     def text(self) -> str:
         return self._log.read_text(errors="replace")
 
     def says(self, upto: int | None = None) -> Running:
-        """Waits for what is shown of it (so many lines, or all), or for any word, and compares."""
+        """Waits for the first `upto` documented lines, or any output if none is shown, and checks
+        them."""
         said = (self.command.said or ())[:upto]
         wanted = len(said) or 1
         deadline = time.monotonic() + WAIT_S
         while len(printed := self._printed()) < wanted and time.monotonic() < deadline:
             if self.process.poll() is not None:
-                self._terminals.fail(self.command, "it ended by itself", self.text())
+                self._terminals.fail(self.command, "exited unexpectedly", self.text())
             time.sleep(0.05)
         if not said and len(printed) < wanted:
-            self._terminals.fail(self.command, "it says nothing", self.text())
+            self._terminals.fail(self.command, "printed nothing", self.text())
         self._terminals.compare(self.command, said or None, printed[:wanted], self.text())
         return self
 
     def _printed(self) -> list[str]:
-        """Its lines; of a cluster, those behind the members' while they started."""
+        """Returns the output lines, without the members' startup logs for `kvstore local`."""
         text = self.text()
         if self.command.typed.startswith("kvstore local"):
             text = text.partition("\n\n")[2]
         return _lines(text)
 
     def kill(self) -> None:
-        """kill -9."""
         self._told_to_end = True
         self.process.kill()
         self.process.wait()
 
     def interrupt(self) -> None:
-        """Ctrl-C, once; until then it must have run."""
+        """Sends SIGINT once, and fails if the command has already exited."""
         if self._told_to_end:
             return
         if self.process.poll() is not None:
-            self._terminals.fail(self.command, "it ended by itself", self.text())
+            self._terminals.fail(self.command, "exited unexpectedly", self.text())
         self._told_to_end = True
         self.process.send_signal(signal.SIGINT)
 
     def finish(self) -> None:
-        """Ctrl-C; a watch must have said what is shown, and no more."""
+        """Interrupts the command and checks that a watch printed exactly the documented output."""
         self.interrupt()
         self.wait()
         if "Traceback" in self.text():
-            self._terminals.fail(self.command, "it ended badly", self.text())
+            self._terminals.fail(self.command, "printed a traceback", self.text())
         if " watch " in self.command.typed and self.command.said:
             self._terminals.compare(
                 self.command, self.command.said, _lines(self.text()), self.text()
             )
 
     def wait(self) -> None:
-        """For its end; kills what does not come to one."""
+        """Waits for the command to exit, and kills it on timeout."""
         try:
             self.process.wait(timeout=WAIT_S)
         except subprocess.TimeoutExpired:
@@ -302,7 +304,7 @@ class Running:
 
 
 class Screen:
-    """A terminal that a command draws on; ends with it."""
+    """A full-screen command running in a pseudoterminal."""
 
     def __init__(self, terminals: Terminals, command: Command, *, width: int, height: int) -> None:
         self._terminals = terminals
@@ -329,14 +331,14 @@ class Screen:
         os.close(self._ours)
 
     def picture(self) -> list[str]:
-        """The lines of the newest picture that is complete, without empty ones."""
+        """Returns the nonempty lines of the latest complete frame."""
         while select.select([self._ours], [], [], 0.05)[0]:
             self._seen += os.read(self._ours, 65_536)
         drawn = self._seen.rpartition(b"\x1b[J")[0].rpartition(b"\x1b[H")[2].decode()
         return _lines(re.sub(r"\x1b\[[\d?]*[a-zA-Z]", "", drawn).replace("\r", ""))
 
     def shows(self) -> None:
-        """Waits until there is as much to see as the document shows, and compares."""
+        """Waits until the screen has as many lines as the page shows, and compares them."""
         said = self._command.said or ()
         deadline = time.monotonic() + WAIT_S
         while len(picture := self.picture()) < len(said) and time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""What the documents name exists: files, modules, functions, flags, metrics, commands, links."""
+"""Checks that the files, names, flags, metrics, commands and links in the documentation exist."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OWN_TESTS = (
     *("mesh-resources.md", "gateway-api.md"),
 )
 DOCUMENTS = [path for path in ALL_DOCUMENTS if path.name not in OWN_TESTS]
-"""Those whose every name is checked; the others have tests of their own."""
+"""The pages whose names are checked here. The others have their own tests."""
 
 FENCE = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 SPAN = re.compile(r"(?<!`)`([^`]+)`(?!`)")
@@ -38,7 +38,7 @@ METRIC = re.compile(r"^(?:etcd|kvstore|process|os)_[a-z_]+$")
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
 
 FOREIGN = {"grpc", "mvccpb", "asyncio", "docker", "eureka"}
-"""First parts of dotted names that are other people's."""
+"""Prefixes of third-party dotted names."""
 FOREIGN_NAMES = {
     "store.mdb",
     "store.mark",
@@ -49,7 +49,7 @@ FOREIGN_NAMES = {
     "kv.local",
 }
 DNS_NAMES = (".kv.local", ".consul")
-"""What names in our zones end in."""
+"""Suffixes of kvstore's DNS zones."""
 FAULT_NAMES = {*POINTS, *CHOICES}
 FOREIGN_CLASSES = {"NamedTuple", "LeaseKeepAlive", "PyJWT", "DeregisterCriticalServiceAfter"}
 FOREIGN_FLAGS = {
@@ -64,17 +64,17 @@ def text_of(path: Path) -> str:
 
 
 def spans(path: Path) -> list[str]:
-    """What stands in single backticks outside fenced blocks, with calls' parentheses cut off."""
+    """Returns the inline code spans outside fenced blocks, without a trailing `()`."""
     return [span.removesuffix("()") for span in SPAN.findall(FENCE.sub("", text_of(path)))]
 
 
 def blocks(path: Path) -> str:
-    """All fenced blocks."""
+    """Returns the text of all fenced blocks."""
     return "\n".join(FENCE.findall(text_of(path)))
 
 
 def modules() -> Iterator[tuple[str, ast.Module]]:
-    """One after the other: kept together, they would slow down every test that follows."""
+    """Yields each module's syntax tree. Caching them all would slow down later tests."""
     for top in ("raft", "kvstore", "tests", "benchmarks"):
         for path in (ROOT / top).rglob("*.py"):
             if not path.name.endswith("_pb2.py"):
@@ -85,12 +85,12 @@ def modules() -> Iterator[tuple[str, ast.Module]]:
 
 @cache
 def code() -> str:
-    """Every source file's text, for names that are strings there."""
+    """Returns all source text, for finding names in string literals."""
     return "\n".join(text_of(path) for path in (ROOT / "kvstore").rglob("*.py"))
 
 
 def bound_names(body: Iterable[ast.stmt]) -> Iterator[str]:
-    """Names that plain assignments of a module or class body bind."""
+    """Yields the names assigned in a module or class body."""
     for node in body:
         targets: list[ast.expr] = []
         if isinstance(node, ast.Assign):
@@ -103,7 +103,7 @@ def bound_names(body: Iterable[ast.stmt]) -> Iterator[str]:
 
 
 def attributes_of(body: ast.ClassDef) -> Iterator[str]:
-    """Methods, fields, and what `self.x = …` makes anywhere in the class."""
+    """Yields a class's methods, fields and instance attributes."""
     yield from bound_names(body.body)
     for node in ast.walk(body):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -114,7 +114,7 @@ def attributes_of(body: ast.ClassDef) -> Iterator[str]:
 
 @cache
 def endings() -> frozenset[str]:
-    """Every name of the code, and every shorter form of it that begins at a dot."""
+    """Returns every qualified name in the code and all of its dotted suffixes."""
     full: set[str] = set()
     for module, tree in modules():
         full.add(module)
@@ -134,7 +134,7 @@ def endings() -> frozenset[str]:
 
 @cache
 def protocol_names() -> frozenset[str]:
-    """Messages, services and methods of the gRPC definitions."""
+    """Returns the names of the messages, services and methods in the proto files."""
     names: set[str] = set()
     for path in (ROOT / "protos").rglob("*.proto"):
         names.update(re.findall(r"(?:message|service|rpc|enum)\s+(\w+)", text_of(path)))
@@ -142,7 +142,7 @@ def protocol_names() -> frozenset[str]:
 
 
 def problem(span: str) -> str | None:
-    """Why what a document names is not there; None if it is, or if it names nothing of ours."""
+    """Returns an error if the span refers to something in this project that does not exist."""
     if span in FOREIGN_NAMES or span in FAULT_NAMES or span.endswith(DNS_NAMES):
         return None
     if FILE.match(span):
@@ -179,7 +179,7 @@ def test_named_code_exists(path: Path) -> None:
         "etcd_server_nowhere_total",
     ],
 )
-def test_the_check_would_notice(span: str) -> None:
+def test_unknown_name_is_reported(span: str) -> None:
     assert problem(span) is not None
 
 
@@ -195,11 +195,11 @@ def test_the_check_would_notice(span: str) -> None:
         "etcd_server_has_leader",
     ],
 )
-def test_the_check_finds_what_is_there(span: str) -> None:
+def test_existing_name_is_accepted(span: str) -> None:
     assert problem(span) is None
 
 
-def test_every_package_has_its_row() -> None:
+def test_architecture_lists_every_package() -> None:
     table = text_of(ROOT / "ARCHITECTURE.md").split("## Packages")[1].split("\n## ")[0]
     packages = {
         str(path.parent.relative_to(ROOT))
@@ -210,7 +210,7 @@ def test_every_package_has_its_row() -> None:
 
 
 def anchors(path: Path) -> set[str]:
-    """The anchors of a document's headings, as GitHub makes them."""
+    """Returns the GitHub-style anchors of a page's headings."""
     made = set()
     for heading in re.findall(r"^#+ (.+)$", FENCE.sub("", text_of(path)), re.MULTILINE):
         plain = re.sub(r"[`*]|\]\([^)]*\)|\[", "", heading).strip().lower()
@@ -219,7 +219,7 @@ def anchors(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", ALL_DOCUMENTS, ids=lambda p: p.name)
-def test_links_lead_somewhere(path: Path) -> None:
+def test_links_resolve(path: Path) -> None:
     wrong = []
     for link in LINK.findall(FENCE.sub("", text_of(path))):
         if "://" in link or link.startswith("mailto:"):
@@ -243,7 +243,7 @@ def test_make_targets_exist(path: Path) -> None:
     assert not missing, f"{path.relative_to(ROOT)}: {sorted(missing)}"
 
 
-def test_readme_names_the_two_commands() -> None:
+def test_readme_shows_make_run_and_make_test() -> None:
     readme = text_of(ROOT / "README.md")
     assert "make run" in readme
     assert "make test" in readme
@@ -271,7 +271,7 @@ def test_commands_exist(path: Path) -> None:
     assert not missing, f"{path.relative_to(ROOT)}: {sorted(missing)}"
 
 
-def test_exit_codes_are_those_of_the_server() -> None:
+def test_documented_exit_codes_match_server() -> None:
     from kvstore.server.exits import EXIT_MEANINGS
 
     section = (
@@ -281,8 +281,8 @@ def test_exit_codes_are_those_of_the_server() -> None:
     assert rows == {str(int(code)): meaning for code, meaning in EXIT_MEANINGS.items()}
 
 
-def test_the_python_of_mutual_tls_runs_as_printed() -> None:
-    """It needs the file of `mesh bootstrap`, and nobody who answers."""
+def test_mutual_tls_example_runs() -> None:
+    """The example needs a bootstrap file but no running member."""
     section = (
         text_of(ROOT / "docs/how-to/proxyless-grpc.md").split("## Mutual TLS")[1].split("\n## ")[0]
     )

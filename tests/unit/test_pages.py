@@ -1,4 +1,4 @@
-"""Documents are read as people read them, and what is not as they show it is noticed."""
+"""Tests the parser and the output comparison for documented commands."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def page(tmp_path: Path) -> Page:
     return Page(tmp_path / "page.md")
 
 
-def test_every_form_of_command_is_found_with_its_line_and_what_it_says(page: Page) -> None:
+def test_parses_every_command_form_with_line_and_output(page: Page) -> None:
     assert [(each.line, each.typed.split("\n")[0], each.said) for each in page.rest()] == [
         (4, "kvstore watch --prefix a", ("PUT", "a")),
         (4, "kvstore put a b     # elsewhere", ("OK",)),
@@ -73,7 +73,7 @@ def test_commands_are_taken_once(page: Page) -> None:
     assert page.take("kvstore txn").typed.endswith("\n\nget a\nEND")
     assert page.take("").typed == ""
     assert page.take("kvstore").line == 8
-    with pytest.raises(AssertionError, match=r"page\.md shows no more `kvstore txn`"):
+    with pytest.raises(AssertionError, match="page\\.md has no remaining command `kvstore txn`"):
         page.take("kvstore txn")
 
 
@@ -88,11 +88,11 @@ def test_commands_are_taken_once(page: Page) -> None:
         ("kvstore get watch   # --heartbeat &", False),
     ],
 )
-def test_what_runs_until_it_is_ended(typed: str, goes_on: bool) -> None:
+def test_detects_long_running_commands(typed: str, goes_on: bool) -> None:
     assert Command("page.md", 1, typed).goes_on is goes_on
 
 
-def test_what_changes_is_named() -> None:
+def test_variable_values_become_placeholders() -> None:
     line = "  revision 4, 0s ago  drained; 37 s until removal at 2026-11-24T04:53:46.547Z"
     assert plain(line) == "  revision REVISION, AGE ago  drained; N s until removal at TIME"
     assert plain("2026-11-24T04:53:46.547Z  12        registered") == "TIME  REVISION  registered"
@@ -103,7 +103,7 @@ SHOWN = ("2026-11-24T04:53:46.547Z  2         registered  a  UP", "lease 13b9a20
 PRINTED = ("2027-01-01T00:00:00.001Z  17        registered  a  UP", "lease 7587a20be712b402")
 
 
-def test_what_is_alike_in_all_that_matters_differs_in_nothing() -> None:
+def test_output_matches_despite_variable_values() -> None:
     pairs = Pairs()
     assert pairs.differences(SHOWN, PRINTED) == ""
     assert pairs.differences(SHOWN, PRINTED) == ""
@@ -120,13 +120,13 @@ def test_what_is_alike_in_all_that_matters_differs_in_nothing() -> None:
         (),
     ],
 )
-def test_a_difference_is_shown_line_by_line(printed: tuple[str, ...]) -> None:
+def test_mismatch_is_reported_as_diff(printed: tuple[str, ...]) -> None:
     told = Pairs().differences(SHOWN, printed)
     assert told.startswith("--- shown\n+++ printed\n")
     assert "\n-" in told[4:] or "\n+more" in told
 
 
-def test_what_the_document_shows_twice_must_be_the_same_twice() -> None:
+def test_repeated_value_must_be_consistent() -> None:
     pairs = Pairs()
     assert not pairs.differences(["revision 4"], ["revision 9"])
     assert not pairs.differences(["revision 5"], ["revision 11"])
