@@ -5,7 +5,7 @@ exception is `InvariantBroken`, which reports a violated safety property, after 
 must exit.
 """
 
-# ruff: noqa: N818  (an error is named by what happened)
+# ruff: noqa: N818  (the exception names are public API)
 
 from __future__ import annotations
 

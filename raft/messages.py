@@ -101,7 +101,7 @@ class AppendReply(NamedTuple):
     sender: int
     to: int
     term: int
-    index: int  # type: ignore[assignment]  # our field, not tuple.index
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     rejected: bool
     hint_index: int
     """If rejected: the highest index at which the logs could match. The follower has `hint_term`
@@ -190,7 +190,7 @@ class ReadReply(NamedTuple):
     sender: int
     to: int
     term: int
-    index: int  # type: ignore[assignment]  # our field, not tuple.index
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     contexts: Sequence[int]
 
 

@@ -43,7 +43,7 @@ class EntryKind(IntEnum):
 class Entry(NamedTuple):
     """An entry in the replicated log (thesis 3.5)."""
 
-    index: int  # type: ignore[assignment]  # our field, not tuple.index
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     term: int
     kind: int
     data: bytes
@@ -97,7 +97,7 @@ class ConfState(NamedTuple):
 class SnapshotMeta(NamedTuple):
     """The last entry that a snapshot covers, and the configuration as of that entry."""
 
-    index: int  # type: ignore[assignment]  # our field, not tuple.index
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     term: int
     conf: ConfState
 
@@ -110,7 +110,7 @@ class ReadState(NamedTuple):
     """
 
     context: int
-    index: int | None  # type: ignore[assignment]  # our field, not tuple.index
+    index: int | None  # type: ignore[assignment]  # shadows tuple.index
 
 
 class Role(IntEnum):

@@ -18,7 +18,7 @@ METHODS: Final = (
 )
 
 
-class BadKey(ValueError):  # noqa: N818 - what it says of a file
+class BadKey(ValueError):  # noqa: N818
     """A key cannot be used. The message names the file."""
 
 

@@ -40,7 +40,7 @@ class Folder(NamedTuple):
 
     prefix: bytes
     """The prefix, including the delimiter."""
-    count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses
+    count: int  # type: ignore[assignment]  # shadows tuple.count
     """The number of keys, up to the counting limit."""
     more: bool
     """Whether there are more keys than `count`."""

@@ -63,7 +63,7 @@ class RangeAnswer(NamedTuple):
 
     chunks: list[bytes]
     """The body in chunks. Joining a large body is slow enough to need a thread."""
-    count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses
+    count: int  # type: ignore[assignment]  # shadows tuple.count
     """The number of keys in the range, regardless of the limit and filters."""
     more: bool
     returned: int

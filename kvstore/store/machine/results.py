@@ -52,7 +52,7 @@ class Change(NamedTuple):
 class Login(NamedTuple):
     """A login, reported to the token table. It is not part of the replicated state."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody misses
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     """The index of the login's entry, which is the suffix of the token."""
     digest: bytes
     """The SHA-256 of the token's prefix."""

@@ -57,7 +57,7 @@ class _Packed(NamedTuple):
     """Consecutive encoded events of one type. An encoding that no watcher needs is empty."""
 
     kind: int
-    count: int  # type: ignore[assignment]  # hides tuple.count, which nobody misses
+    count: int  # type: ignore[assignment]  # shadows tuple.count
     plain: bytes
     full: bytes
 

@@ -107,7 +107,7 @@ def test_only_public_key_is_taken_from_request() -> None:
         (lambda: request(None, *(f"x:{n}" for n in range(9))), "'x:2' and 6 more, but a service"),
         (lambda: request(rsa.generate_private_key(65537, 1024)), "RSA \\(1024 bits\\); use ECDSA"),
         (lambda: request(ed25519.Ed25519PrivateKey.generate()), "Ed25519; use ECDSA"),
-        (lambda: request(ec.generate_private_key(ec.SECP256K1())), r"elliptic \(secp256k1\); make"),
+        (lambda: request(ec.generate_private_key(ec.SECP256K1())), r"elliptic \(secp256k1\); use ECDSA"),
         (lambda: b"", "not a certificate request"),
         (lambda: b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n", "not a certificate request"),
         (lambda: private_pem(new_key()), "not a certificate request"),
