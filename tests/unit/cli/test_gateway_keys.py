@@ -48,7 +48,7 @@ def test_plan_and_key_lifecycle(member: MemberThread) -> None:
     assert len({first, told["key"]}) == 2
     assert lines(member, "gateway key list")[1].split()[:3] == ["alice", "gold", "2"]
     assert lines(member, "gateway key change alice --plan free") == ["alice now uses plan free"]
-    assert "that of alice" in refused(member, "gateway plan delete free")
+    assert "used by alice" in refused(member, "gateway plan delete free")
     assert lines(member, "gateway key revoke alice") == ["Revoked the keys of alice"]
     assert "client alice not found" in refused(member, "gateway key revoke alice")
     assert lines(member, "gateway plan delete free") == ["Plan free deleted"]
@@ -75,7 +75,7 @@ def test_hourly_monthly_and_per_service_quotas(member: MemberThread) -> None:
         "quotas": {"default/payment": {"per_minute": 2, "per_day": 30}},
     }
     for wrong in ("payment", "payment=5", "payment=0/day", "payment=5/week"):
-        assert "write payment=10/minute" in refused(member, f"{silver} --quota {wrong}")
+        assert "payment=10/minute" in refused(member, f"{silver} --quota {wrong}")
     for wrong in ("payment=5/day --quota payment=6/day", "'a b=5/day'", "a=5/day --service b"):
         assert refused(member, f"{silver} --quota {wrong}")
     lines(member, "gateway plan delete silver")
@@ -99,7 +99,7 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
 
     assert "already belongs to dora" in asked("emil", key)
     assert "dora already has a key" in asked("dora", "x" * 16)
-    assert "the key has 15 characters; it needs 16 to 1000" in asked("emil", "x" * 15 + "\n")
+    assert "16 to 1000 characters, not 15" in asked("emil", "x" * 15 + "\n")
     assert "without spaces" in asked("emil", "two lines\nof some text")
     assert "without spaces" in asked("emil", "ключ-ключ-ключ-ключ")
     # The user passes the key itself instead of a path.
@@ -115,7 +115,7 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
 def test_usage_key_flag_names_a_client(member: MemberThread) -> None:
     assert lines(member, "gateway usage --key nobody --by HOUR") == []
     assert json.loads(lines(member, "gateway usage -w json --days 1")[0]) == []
-    assert "is no name of a client" in refused(member, "gateway usage --key 'a b'")
+    assert "invalid client name" in refused(member, "gateway usage --key 'a b'")
 
 
 def test_invalid_stored_client_is_reported(member: MemberThread) -> None:
@@ -181,16 +181,16 @@ def test_apply_from_a_file(
     ("text", "said"),
     [
         ("plans: {p: {per_minutes: 5}}", ":1: plans.p.per_minutes: unknown field; did you mean"),
-        ("plans: {p: {}}", "plans.p: say how often"),
-        ("plans: {p: {per_day: 5, unlimited: true}}", "say how often"),
+        ("plans: {p: {}}", "plans.p: a plan requires either a limit"),
+        ("plans: {p: {per_day: 5, unlimited: true}}", "requires either a limit"),
         ("clients: {x: {plan: none, keys: [{sha256: " + "0" * 64 + "}]}}", "plan none, which does"),
-        ("plans: {p: {unlimited: true}}\nclients: {x: {plan: p}}", "x is new, and has no key"),
-        ("clients: {x: {plan: p, keys: []}}", "a client has a key"),
-        ("clients: {x: {plan: p, keys: [{sha256: 12}]}}", "keys[0].sha256: a SHA-256 has 64"),
-        ("clients: {x: {plan: p, keys: [{key: open}]}}", "a `file` or `env` where it is"),
+        ("plans: {p: {unlimited: true}}\nclients: {x: {plan: p}}", "new client x has no key"),
+        ("clients: {x: {plan: p, keys: []}}", "`keys` must not be empty"),
+        ("clients: {x: {plan: p, keys: [{sha256: 12}]}}", "keys[0].sha256: invalid SHA-256"),
+        ("clients: {x: {plan: p, keys: [{key: open}]}}", "one of `sha256`, `file` and `env`"),
         ("clients: {x: {plan: p, keys: [{env: NOT_THERE_1}]}}", "NOT_THERE_1 is not set"),
         ("clients: {x: {plan: p, keys: [{file: none}]}}", "No such file"),
-        ("clients: {x: {plan: p}, X: {plan: p}}\nplans: {p: {per_day: 1}}", "x is given twice"),
+        ("clients: {x: {plan: p}, X: {plan: p}}\nplans: {p: {per_day: 1}}", "duplicate client x"),
         ("- 5", "expected a mapping"),
         ("", "contains no plans"),
     ],
