@@ -201,12 +201,12 @@ def test_existing_name_is_accepted(span: str) -> None:
 
 def test_architecture_lists_every_package() -> None:
     table = text_of(ROOT / "ARCHITECTURE.md").split("## Packages")[1].split("\n## ")[0]
-    packages = {
-        str(path.parent.relative_to(ROOT))
-        for pattern in ("*/", "doors/*/", "store/*/")
-        for path in (ROOT / "kvstore").glob(f"{pattern}__init__.py")
-    }
-    assert not {each for each in packages if f"\n| `{each}/` |" not in table}
+    listed = {ROOT / name for name in re.findall(r"^\| `(kvstore/\S+)/` \|", table, re.MULTILINE)}
+    # If the table lists one subpackage of a package, it must list all of them.
+    parents = {path.parent for path in listed}
+    assert len(parents) >= 3  # kvstore, the front ends and the store
+    packages = {path.parent for parent in parents for path in parent.glob("*/__init__.py")}
+    assert packages == listed
 
 
 def anchors(path: Path) -> set[str]:
