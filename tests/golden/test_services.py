@@ -29,7 +29,7 @@ VIEWS: dict[str, Callable[[], tuple[views.View, Iterable[str]]]] = {
         views.instances(sample.INSTANCES, NOW),
         views.about_instances(sample.PAYMENT, sample.INSTANCES),
     ),
-    "nobody": lambda: (
+    "no_instances": lambda: (
         views.instances(sample.NOBODY, NOW),
         views.about_instances(sample.SHOP, sample.NOBODY),
     ),
@@ -45,7 +45,7 @@ VIEWS: dict[str, Callable[[], tuple[views.View, Iterable[str]]]] = {
 JSON: dict[str, Callable[[], Any]] = {
     "services": lambda: shapes.summaries(sample.SERVICES),
     "instances": lambda: shapes.instances(sample.INSTANCES),
-    "nobody": lambda: shapes.instances(sample.NOBODY),
+    "no_instances": lambda: shapes.instances(sample.NOBODY),
     "status": lambda: instance_json(sample.SET),
     "watch": lambda: shapes.event(sample.UNHEALTHY),
     "snapshot": lambda: shapes.event(sample.REGISTERED, snapshot=True),

@@ -76,7 +76,7 @@ class CredentialFiles:
         except ValueError as error:
             # For content passed as bytes, `Tls` errors name the argument; substitute the path.
             names = {"ca": self.paths[0], "cert": self.paths[0], "key": self.paths[-1]}
-            text = re.sub(r"given by (ca|cert|key)=", lambda it: str(names[it[1]]), str(error))
+            text = re.sub(r"passed as (ca|cert|key)=", lambda it: str(names[it[1]]), str(error))
             raise ValueError(text) from None
         if not self._use.is_ca:
             if problem := _unsupported(first, is_server=self._use is CredentialUse.CERTIFICATE):

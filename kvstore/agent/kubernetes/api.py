@@ -127,7 +127,7 @@ class Api:
     async def ask(
         self, method: str, path: str, document: Object | None = None, *, accept: str = _WHOLE
     ) -> Object:
-        """Sends a request and returns the response object. Raises RefusalError or SourceError."""
+        """Sends a request and returns the response. Raises `RefusalError` or `SourceError`."""
         timeout = aiohttp.ClientTimeout(total=limits.ANSWER_S)
         try:
             async with self._open(method, path, accept, timeout, document) as response:

@@ -378,4 +378,5 @@ def acknowledged(found: Acknowledged | None) -> Iterator[str]:
     for member in found.silent_members:
         yield f"member {member:x} did not respond; its subscribers are not included"
     for kind, count in sorted(found.cannot_acknowledge.items()):
-        yield f"{count} {kind} clients cannot acknowledge and may not have seen the change"
+        clients = "client" if count == 1 else "clients"
+        yield f"{count} {kind} {clients} cannot acknowledge and may not have seen the change"

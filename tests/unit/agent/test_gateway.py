@@ -65,7 +65,7 @@ def test_certificate_enables_tls_unless_the_scheme_is_http() -> None:
     ("texts", "has_certificate", "problem"),
     [
         ([], False, "at least one address is required"),
-        (["nobody"], False, "invalid listen address 'nobody'"),
+        (["invalid"], False, "invalid listen address 'invalid'"),
         (["ftp://:80"], False, "invalid listen address"),
         ([":70000"], False, "invalid port 70000"),
         (["https://:8443"], False, "https://:8443 requires a certificate"),

@@ -89,8 +89,8 @@ def test_non_mesh_names_are_not_resolved() -> None:
         assert await hosts.find("example.org") == ""
         assert await hosts.find("www.example.org") == ""
         assert await hosts.find("_ldap._tcp.example.org") == ""
-        assert await hosts.find("nobody") == ""
-        for name in ("nobody", "secret"):
+        assert await hosts.find("missing") == ""
+        for name in ("missing", "secret"):
             with pytest.raises(Unknown):
                 await hosts.find(f"{name}.default.svc.cluster.local")
         assert not announced
@@ -141,7 +141,7 @@ def test_configured_upstreams_get_addresses_in_advance() -> None:
     [
         ("payment", "A", ["payment. 30 IN A 240.240.0.1"]),
         ("payment", "AAAA", []),
-        ("nobody.default.svc", "A", dns.rcode.NXDOMAIN),
+        ("missing.default.svc", "A", dns.rcode.NXDOMAIN),
         ("away.default.svc", "A", dns.rcode.SERVFAIL),
     ],
 )
@@ -149,7 +149,7 @@ def test_dns_responses(name: str, kind: str, said: Any) -> None:
     async def find(asked: str) -> str:
         if asked == "payment":
             return "240.240.0.1"
-        raise Unknown(asked) if asked.startswith("nobody") else ConnectionError
+        raise Unknown(asked) if asked.startswith("missing") else ConnectionError
 
     async def run() -> None:
         answers: asyncio.Queue[bytes] = asyncio.Queue()

@@ -75,7 +75,7 @@ def test_hourly_monthly_and_per_service_quotas(member: MemberThread) -> None:
         "quotas": {"default/payment": {"per_minute": 2, "per_day": 30}},
     }
     for wrong in ("payment", "payment=5", "payment=0/day", "payment=5/week"):
-        assert "payment=10/minute" in refused(member, f"{silver} --quota {wrong}")
+        assert "use the form payment=10/minute" in refused(member, f"{silver} --quota {wrong}")
     for wrong in ("payment=5/day --quota payment=6/day", "'a b=5/day'", "a=5/day --service b"):
         assert refused(member, f"{silver} --quota {wrong}")
     lines(member, "gateway plan delete silver")
@@ -113,7 +113,7 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
 
 
 def test_usage_key_flag_names_a_client(member: MemberThread) -> None:
-    assert lines(member, "gateway usage --key nobody --by HOUR") == []
+    assert lines(member, "gateway usage --key unknown --by HOUR") == []
     assert json.loads(lines(member, "gateway usage -w json --days 1")[0]) == []
     assert "invalid client name" in refused(member, "gateway usage --key 'a b'")
 

@@ -116,7 +116,8 @@ def test_new_member_inherits_the_old_ones_settings(capfdbinary: Any) -> None:
         capfdbinary.readouterr().out.decode()
         == """Member 100 will replace a once it is started
 On the host of n1:
-1. Stop kvstore if it is still running, and move its old data out of the way (--data-dir, by default n1.etcd, and --wal-dir).
+1. Stop kvstore if it is still running, and move its old data out of the way \
+(--data-dir, by default n1.etcd, and --wal-dir).
 2. Start it with its normal flags, overriding these:
      --name=n1
      --initial-cluster-state=existing
@@ -160,7 +161,7 @@ def test_rerun_requires_name_and_urls_once_the_member_is_removed() -> None:
     members = Members()
     replace(members)
     with pytest.raises(
-        CliError, match="no member has the ID a.*waiting.*--peer-urls=http://n1:2380"
+        CliError, match=r"no member has the ID a.*waiting.*--peer-urls=http://n1:2380"
     ):
         replace(members)
     assert len(members.new) == 1

@@ -22,7 +22,10 @@ def test_resource_name_formats() -> None:
     assert names_of(["vs", "payment", "cart"]) == [name("vs", "payment"), name("vs", "cart")]
     assert names_of(["vs/payment", "dr/x"]) == [name("vs", "payment"), name("dr", "x")]
     assert names_of(["VirtualService", "shop/a"]) == [name("VirtualService", "a", "shop")]
-    for words, said in ((["vs"], "which vs"), (["vs/a", "b"], "missing resource kind")):
+    for words, said in (
+        (["vs"], "missing resource name"),
+        (["vs/a", "b"], "missing resource kind"),
+    ):
         with pytest.raises(CliError, match=said):
             names_of(words)
 

@@ -46,22 +46,22 @@ def plan() -> None:
 )
 @click.argument("name")
 @click.option(
-    "--per-second", type=_CALLS, metavar="CALLS", help="Maximum requests per second (fixed window)."
+    "--per-second", type=_CALLS, metavar="LIMIT", help="Maximum requests per second (fixed window)."
 )
 @click.option(
-    "--per-minute", type=_CALLS, metavar="CALLS", help="Maximum requests per minute (fixed window)."
+    "--per-minute", type=_CALLS, metavar="LIMIT", help="Maximum requests per minute (fixed window)."
 )
 @click.option(
-    "--per-hour", type=_CALLS, metavar="CALLS", help="Maximum requests per hour (fixed window)."
+    "--per-hour", type=_CALLS, metavar="LIMIT", help="Maximum requests per hour (fixed window)."
 )
 @click.option(
     "--per-day",
     type=_CALLS,
-    metavar="CALLS",
+    metavar="LIMIT",
     help="Maximum requests per day, reset at midnight UTC.",
 )
 @click.option(
-    "--per-month", type=_CALLS, metavar="CALLS", help="Maximum requests per calendar month (UTC)."
+    "--per-month", type=_CALLS, metavar="LIMIT", help="Maximum requests per calendar month (UTC)."
 )
 @click.option("--unlimited", is_flag=True, help="Allow an unlimited number of requests.")
 @click.option(
@@ -75,7 +75,7 @@ def plan() -> None:
     "--quota",
     "quotas",
     multiple=True,
-    metavar="NAME=CALLS/UNIT",
+    metavar="NAME=LIMIT/UNIT",
     help="Separate quota for one service, such as payment=10/minute (repeatable).",
 )
 @click.pass_obj

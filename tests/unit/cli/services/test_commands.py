@@ -147,7 +147,7 @@ def test_flags_override_json_fields(shell: Shell, registry: Registry) -> None:
         (["--port=1", "--ttl=1500ms"], "", 128, "--ttl must be a whole number of seconds"),
         (["--port=1", "--meta=x"], "", 128, "invalid --meta 'x'"),
         (["--port=1", "--weight=-1"], "", 128, "between 0 and 65535"),
-        (["--port=1", "--status=ill"], "", 128, "invalid status 'bad'"),
+        (["--port=1", "--status=bad"], "", 128, "invalid status 'bad'"),
         (["--json=-"], "{", 128, "invalid instance JSON"),
         (["--json=/no/such"], "", 6, "No such file or directory: /no/such"),
         (["--port=1", "-w", "fields"], "", 4, "fields not supported as output format"),

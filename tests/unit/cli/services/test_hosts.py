@@ -92,7 +92,7 @@ def test_host_is_resolved_to_all_its_names(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     monkeypatch.setattr(socket, "gethostbyaddr", unknown)
     assert hosts.names_of("[FD00:0::7]") == ("fd00::7",)
-    assert hosts.names_of("nobody") == ("nobody",)
+    assert hosts.names_of("unknown") == ("unknown",)
 
 
 def test_instances_are_found_in_readable_namespaces() -> None:

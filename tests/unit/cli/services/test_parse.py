@@ -125,7 +125,7 @@ def test_invalid_ports(given: list[str]) -> None:
 def test_metadata_and_statuses() -> None:
     assert parse.pairs(["a=b=c", "d="]) == {"a": "b=c", "d": ""}
     assert parse.status_word("out-of-service") is Status.OUT_OF_SERVICE
-    for wrong in (lambda: parse.pairs(["a"]), lambda: parse.status_word("ill")):
+    for wrong in (lambda: parse.pairs(["a"]), lambda: parse.status_word("bad")):
         with pytest.raises(CliError):
             wrong()
 
@@ -163,7 +163,11 @@ def test_invalid_timestamps(text: str) -> None:
 def test_whole_seconds() -> None:
     assert times.whole_seconds("ttl", 10.0, least=1) == 10
     for seconds in (0.5, 0.0, 1.5):
+<<<<<<< HEAD
         with pytest.raises(CliError, match="--ttl must be"):
+=======
+        with pytest.raises(CliError, match="--ttl must"):
+>>>>>>> d27fd51e (Regenerate the CLI golden files and align test data)
             times.whole_seconds("ttl", seconds, least=1)
 
 
