@@ -125,13 +125,13 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
     [
         ("", "services.yaml: the file is empty; it needs a list of services"),
         ("services: [", "services.yaml:1: invalid YAML: "),
-        ("a: b: c", "services.yaml:1: not YAML: mapping values are not allowed here"),
+        ("a: b: c", "services.yaml:1: invalid YAML: mapping values are not allowed here"),
         ("\tx", "services.yaml:1: invalid YAML"),
-        ("- a", "services.yaml:1: fields are expected"),
+        ("- a", "services.yaml:1: expected a mapping"),
         ("command: [a]", "services.yaml:1: services is missing"),
         ("services: []", "services.yaml:1: services: at least one service is required"),
         ("services: payment", "services.yaml:1: services: expected a list"),
-        ("services:\n  - payment", "services.yaml:2: services[0]: fields are expected"),
+        ("services:\n  - payment", "services.yaml:2: services[0]: expected a mapping"),
         (ONE + "service: x", "services.yaml:4: service: unknown field; did you mean services?"),
         (
             ONE + "    prot: 1",
@@ -149,7 +149,7 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
         ("services:\n  - port: 1", "services.yaml:2: services[0]: service is missing"),
         (
             ONE + "    mesh: {calls: [a b]}",
-            "services.yaml:4: services[0].mesh: 'a b' is no host: use letters",
+            "services.yaml:4: services[0].mesh: invalid host 'a b': use letters",
         ),
         (
             ONE + "    mesh: {envoy_memory: 1MB}",
@@ -202,7 +202,10 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
             ONE + "    checks: [{tcp: a:1, name: x}, {tcp: a:2, name: x}]",
             "services.yaml:4: services[0].checks: duplicate check name 'x'",
         ),
-        (ONE + "stop_with_agent: maybe", "services.yaml:4: stop_with_agent: true or false"),
+        (
+            ONE + "stop_with_agent: maybe",
+            "services.yaml:4: stop_with_agent: expected true or false",
+        ),
         ("&a [*a]", "services.yaml:1: "),
     ],
 )

@@ -112,7 +112,7 @@ def test_invalid_certificate_files(tmp_path: Path) -> None:
         read_pair(str(one.cert), str(two.key))
     with pytest.raises(BadConfig, match="No such file or directory"):
         read_pair("/nowhere.pem", str(two.key))
-    with pytest.raises(BadConfig, match="no valid PEM certificate"):
+    with pytest.raises(BadConfig, match="no PEM certificate found"):
         read_pair(str(one.key), str(one.key))
 
 

@@ -64,7 +64,7 @@ def test_upstreams() -> None:
     ("text", "problem"),
     [
         ("", "1 to 255 characters"),
-        ("pay ment", "'pay ment' is no host"),
+        ("pay ment", "invalid host 'pay ment'"),
         ("*.shop", "is not a single host"),
         ("payment:http", "invalid upstream"),
         ("payment:0", "invalid port 0"),

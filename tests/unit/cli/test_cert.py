@@ -66,7 +66,7 @@ def test_revoke_prints_the_crl_flag(here: Path) -> None:
     [
         ("cert init --host=http://n1", 128, "omit the scheme"),
         ("cert init -w table", 4, "table not supported"),
-        ("cert user al", 1, "make one by `kvstore cert init certs`"),
+        ("cert user al", 1, "create one with `kvstore cert init certs`"),
         ("cert show nothing.pem", 6, "No such file or directory: nothing.pem"),
     ],
 )

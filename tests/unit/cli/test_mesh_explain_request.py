@@ -113,7 +113,7 @@ def test_the_verdict_is_a_line_of_the_explanation(member: MemberThread) -> None:
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        ("--path admin", "start it with a slash"),
+        ("--path admin", "must start with a slash"),
         ("--source-ip 10.0.0.0/8", "invalid source IP"),
         ("--principal order", "invalid principal"),
         ("--principal a/ns/b/sa/c --plaintext", "mutually exclusive"),
@@ -131,7 +131,7 @@ def test_invalid_options(member: MemberThread, arguments: str, error: str) -> No
 
 
 def test_a_request_has_a_size_limit() -> None:
-    with pytest.raises(Invalid, match="shorten it"):
+    with pytest.raises(Invalid, match="request is too large"):
         Request(headers={"x-large": "x" * 70_000})
 
 

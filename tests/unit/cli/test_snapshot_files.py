@@ -156,8 +156,8 @@ MALFORMED = {
     "more than once": bolt_file(
         (pages.BRANCH, 2, pages.BRANCH_ELEMENT.pack(0, 0, 3) * 2), (pages.LEAF, 0, b"")
     ),
-    "too long": journal_file(b"\xdd\x7f\xff\xff\xff"),
-    "cannot be read": journal_file(b"\x91\x92\xdd\x00\x10\x00\x00" + b"\xc0" * 2**20),
+    "too many records": journal_file(b"\xdd\x7f\xff\xff\xff"),
+    "cannot decode a record": journal_file(b"\x91\x92\xdd\x00\x10\x00\x00" + b"\xc0" * 2**20),
 }
 
 
@@ -175,7 +175,7 @@ def test_a_file_without_hash_and_log_is_restored_with_a_warning(backup: bytes) -
     assert "--skip-hash-check" in status.stderr
     restored = snapshot("restore", backup[:-32], "--skip-hash-check")
     assert restored.exit_code == 0
-    assert "Warning: etcd's log" in restored.stderr
+    assert "Warning: etcd's WAL" in restored.stderr
 
 
 def test_prepared_directories_survive_a_failure_and_are_usable(backup: bytes) -> None:

@@ -66,7 +66,7 @@ def test_context_is_selected_by_name(file: Path) -> None:
         ("cluster: c,", "cluster: x,", "clusters has no entry 'x'"),
         ("user: u}", "user: helped}", r"config:20: users\[2\].user.exec: .*kubectl create token"),
         ("https://10.0.0.1:6443/", "10.0.0.1", "has no server URL"),
-        ("clusters:", "clusters: [", "not YAML"),
+        ("clusters:", "clusters: [", "invalid YAML"),
     ],
 )
 def test_invalid_kubeconfig_is_reported(file: Path, before: str, after: str, said: str) -> None:

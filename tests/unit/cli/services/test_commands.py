@@ -140,7 +140,7 @@ def test_flags_override_json_fields(shell: Shell, registry: Registry) -> None:
     ("argv", "given", "code", "said"),
     [
         ([], "", 128, "no port specified"),
-        (["--address=a:80", "--port=81"], "", 128, "says port 80, but the main port is 81"),
+        (["--address=a:80", "--port=81"], "", 128, "has port 80, but the main port is 81"),
         (["--address=a:b:80"], "", 128, "write an IPv6 address as [address]:port"),
         (["--port=http"], "", 128, "invalid --port 'http'"),
         (["--port=1", "--ttl=0"], "", 128, "--ttl must be at least 1s"),
