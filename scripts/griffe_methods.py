@@ -35,7 +35,9 @@ def classes_in(module: Module) -> Iterator[Class]:
 def wrapped_function(attribute: Attribute) -> Function | None:
     """Returns the function that the attribute wraps, or None for an ordinary attribute."""
     call = attribute.value
-    if not isinstance(call, ExprCall) or not call.canonical_path.startswith("kvstore.client."):
+    if "class-attribute" not in attribute.labels or not isinstance(call, ExprCall):
+        return None
+    if not call.canonical_path.startswith("kvstore.client."):
         return None
     if len(call.arguments) != 1 or not isinstance(call.arguments[0], ExprAttribute):
         return None
