@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 from typing import Any
+from unittest.mock import create_autospec
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
@@ -16,6 +18,7 @@ from kvstore.agent.config import (
     check_programs,
     parse_listen,
 )
+from kvstore.agent.envoy.admin import Admin
 from kvstore.agent.envoy.spans import Collector, collector_cluster, parse_collector
 from kvstore.agent.exits import StartError
 from kvstore.agent.metrics import MetricsServer
@@ -90,8 +93,8 @@ def test_agent_reports_are_aggregated() -> None:
     assert (way.caller, way.per_second, way.calls.count) == ("order.shop", 100.0, 200)
     view = table(reports.ways, Order())
     assert list(columns(view.headings, view.rows, Look())) == [
-        "CALLER      CALLS    SUBSET  PER SECOND  FAILED  HALF WITHIN  99% WITHIN  LEFT OUT",
-        "order.shop  payment  v2      100.0       3%      1 ms         1 s         1 instance",
+        "CALLER      DESTINATION  SUBSET  REQUESTS/S  FAILED  P50   P99  EJECTED",
+        "order.shop  payment      v2      100.0       3%      1 ms  1 s  1 instance",
     ]
     assert shape(way)["answers"] == {"2xx": 194, "5xx": 6}
     # One agent has exited, and the other continues.
@@ -143,5 +146,28 @@ def test_metrics_port_in_use() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(StartError, match=f"--metrics-listen: 127.0.0.1, port {port}: Address"):
+        with pytest.raises(StartError, match=f"cannot bind 127.0.0.1 port {port}: Address"):
             asyncio.run(run(port))
+
+
+def test_ejected_instances_are_exported_under_both_names() -> None:
+    admin = create_autospec(Admin, instance=True)
+    admin.calls.return_value = {PAYMENT: Calls(ejected=2)}
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+
+    def scrape() -> str:
+        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/metrics") as response:
+            return str(response.read().decode())
+
+    async def run() -> str:
+        server = MetricsServer(("127.0.0.1", port), {"order": admin})
+        try:
+            return await asyncio.to_thread(scrape)
+        finally:
+            await server.close()
+
+    body = asyncio.run(run())
+    labels = 'callee="payment.default",caller="order",port="8080",subset="v2"'
+    assert f"kvstore_mesh_ejected_instances{{{labels}}} 2.0" in body
+    assert f"kvstore_mesh_left_out_instances{{{labels}}} 2.0" in body
