@@ -121,7 +121,7 @@ def test_consul_once(cluster: Cluster) -> None:
             _, err = await run(cluster, *source)
             assert err == "3 kept\n"
             _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="wrong", code=2)
-            assert "ACL not found; give a token" in err and "wrong" not in err
+            assert "ACL not found; provide a token" in err and "wrong" not in err
             assert (await here.range("x")).header.revision == revision
 
             _, err = await run(cluster, "--clean")
