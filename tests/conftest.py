@@ -1,4 +1,4 @@
-"""Holds for every test: which build it runs on, and that Ctrl-C reaches what it starts."""
+"""Global test setup: selects the build and lets child processes receive SIGINT."""
 
 import gc
 import signal
@@ -10,18 +10,18 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import builds, preloaded, side_by_side
 
-# Before anything of ours is imported.
+# Must run before any project module is imported.
 builds.choose(builds.chosen())
 builds.adopt()
 
 preloaded.install()
 
-# How long examples take to make says nothing beside other tests.
+# Example generation time is meaningless while other tests run in parallel.
 settings.register_profile("patient", suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 
-# A shell's background job ignores SIGINT, and so does all that it starts: commands under test
-# would not notice that they are told to end.
+# A shell's background job ignores SIGINT and its children inherit that, so commands under test
+# would miss the signal.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -37,23 +37,25 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """A test marked `fresh` gets new interpreters, and so do the fixtures that it begins."""
+    """Runs tests marked `fresh`, and the fixtures they set up, with new interpreters."""
     with preloaded.fresh() if item.get_closest_marker("fresh") else nullcontext():
         return (yield)
 
 
 def pytest_collection_finish() -> None:
-    """The tests and what they import stay: no collection of garbage need look at them again."""
+    """Freezes the collected tests and their imports so that the garbage collector skips them."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """A bug cannot be planted in compiled code: its functions call each other directly."""
+    """Skips tests marked `patches` on the compiled build, where calls cannot be monkeypatched."""
     from kvstore.server.versions import build
 
     if build() == "compiled":
-        skip = pytest.mark.skip(reason="replaces parts of ours, which the compiled build has fixed")
+        skip = pytest.mark.skip(
+            reason="monkeypatches code that the compiled build binds statically"
+        )
         for item in items:
             if item.get_closest_marker("patches") is not None:
                 item.add_marker(skip)

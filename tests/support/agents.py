@@ -1,4 +1,4 @@
-"""Agents as real processes, and small services for them to run."""
+"""Agent subprocesses and small sample services for them to run."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ server = http.server.ThreadingHTTPServer(("127.0.0.1", port), Handler)
 note("started")
 server.serve_forever()
 """
-"""PORT NOTES CODE: answers 200, or what NOTES.state says; writes down its signals; exits CODE."""
+"""Arguments: PORT NOTES CODE. Responds with 200 or the status in NOTES.state, logs signals to
+NOTES, and exits with CODE."""
 
 SHELL_SERVICE = """
 notes=$1
@@ -86,15 +87,16 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 http.server.ThreadingHTTPServer((host, int(os.environ["PORT"])), Handler).serve_forever()
 """
-"""NAME [HOST]: listens where its variables say, and answers /call/URL with what that URL gives."""
+"""Arguments: NAME [HOST]. Listens on $HOST:$PORT and responds to /call/URL with the body of that
+URL."""
 
 
 class Agent:
-    """One `kvstore agent run`; its log and its program's output are in files."""
+    """A `kvstore agent run` process. Its log and the application's output go to files."""
 
     words: tuple[str, ...] = ("agent", "run")
     before: tuple[str, ...] = ()
-    """The beginning of a command that starts it elsewhere."""
+    """Command prefix, for example to run the agent in another namespace."""
 
     def __init__(self, directory: Path, endpoints: str, *flags: str) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -122,7 +124,7 @@ class Agent:
         self.process.send_signal(number)
 
     def stop(self, number: int = signal.SIGTERM, timeout_s: float = 20.0) -> int:
-        """Asks it to stop; its exit code."""
+        """Signals the agent to stop and returns its exit code."""
         self.send(number)
         return self.wait(timeout_s)
 
@@ -130,29 +132,29 @@ class Agent:
         try:
             return self.process.wait(within_s(timeout_s))
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"the agent did not end:\n{self.log()}") from None
+            raise AssertionError(f"the agent did not exit:\n{self.log()}") from None
 
     def close(self) -> None:
-        """Leaves nothing behind; its program ends with it."""
+        """Kills the agent, which also terminates its application."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
 
 
 class ContainersAgent(Agent):
-    """One `kvstore agent containers`."""
+    """A `kvstore agent containers` process."""
 
     words = ("agent", "containers")
 
 
 class GatewayAgent(Agent):
-    """One `kvstore gateway run`."""
+    """A `kvstore gateway run` process."""
 
     words = ("gateway", "run")
 
 
 def is_alive(pid: int) -> bool:
-    """Not gone, and not merely waiting to be taken note of."""
+    """Returns whether the process exists and is not a zombie."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:

@@ -1,4 +1,4 @@
-"""Hostile and clumsy clients: raw bytes on a port, stalls, floods; what others feel meanwhile."""
+"""Misbehaving clients (raw bytes, stalls, floods) and a probe that measures their impact."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.servers import Server
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
-# A ClientHello of TLS 1.2 without extensions: what a client with https:// in its endpoint sends.
+# A TLS 1.2 ClientHello without extensions, as sent by a client with an https:// endpoint.
 TLS_HELLO = bytes.fromhex("16030100310100002d0303" + "5a" * 32 + "00" + "0006c02bc02f009c" + "0100")
 
 
@@ -56,11 +56,11 @@ OPENINGS: dict[str, bytes] = {
     "pings": PREFACE + SETTINGS + h2_frame(6, 0, 0, b"12345678") * 20_000,
     "settings": PREFACE + SETTINGS * 20_000,
 }
-"""What may arrive on a port from somebody who is not a gRPC client."""
+"""Byte sequences that a non-gRPC client might send on a new connection."""
 
 
 def throw(port: int, data: bytes, *, linger_s: float = 0.0) -> socket.socket | None:
-    """Opens a connection and sends; the open socket, or None if the server closed it meanwhile."""
+    """Connects and sends `data`. Returns the socket, or None if the server closed it."""
     sock = socket.create_connection(("127.0.0.1", port), timeout=within_s(2))
     sock.settimeout(2)
     try:
@@ -74,20 +74,20 @@ def throw(port: int, data: bytes, *, linger_s: float = 0.0) -> socket.socket | N
 
 
 PAUSE_S = 0.005 if os.environ.get(QUIET) else 0.02
-"""Between two calls of a bystander, who is there to notice and not to be a load."""
+"""Delay between probe requests, long enough that the probe adds no real load."""
 
 
 class Bystander:
-    """A well-behaved client that puts and one that gets, each in a loop; how long each call took.
+    """Well-behaved clients that put and get in a loop and record each request's latency.
 
-    A put also waits for the disk, which other tests share: so that is timed at the same time.
+    Puts also wait for the disk, which other tests share, so sync latency is measured too.
     """
 
     def __init__(self, endpoint: str, *, pause_s: float = PAUSE_S, timeout_s: float = 10.0) -> None:
         self.puts: list[float] = []
         self.gets: list[float] = []
         self.syncs: list[float] = []
-        """How long the disk took for a block of ours."""
+        """Durations of the probe's own single-block syncs."""
         self.failures: list[BaseException] = []
         self._endpoint = endpoint
         self._pause_s = pause_s
@@ -126,14 +126,14 @@ class Bystander:
         return self
 
     def __exit__(self, *_: object) -> None:
-        missing = 25 - min(len(self.gets), len(self.puts))  # for enough to judge by
+        missing = 25 - min(len(self.gets), len(self.puts))  # minimum sample size
         self.see_more(max(0, missing), timeout_s=within_s(10))
         self._stopping.set()
         for thread in self._threads:
             thread.join()
 
     def see_more(self, calls: int, *, timeout_s: float) -> None:
-        """Returns when so many more puts are done, and as many gets, or the time is over."""
+        """Waits for `calls` more puts and gets, or until the timeout."""
         puts, gets = len(self.puts) + calls, len(self.gets) + calls
         deadline = time.monotonic() + timeout_s
         while (
@@ -144,14 +144,14 @@ class Bystander:
             time.sleep(0.01)
 
     def held_up_s(self) -> float:
-        """The p99 of its gets or, if longer, of its puts without the slowest sync of the disk."""
+        """Returns the larger of the get p99 and the put p99 minus the slowest disk sync."""
         enough = len(self.puts) > 20 and len(self.gets) > 20
         assert enough, f"{len(self.puts)} puts, {len(self.gets)} gets"
         return max(p99_s(self.gets), p99_s(self.puts) - max(self.syncs, default=0.0))
 
 
 def p99_s(took: Sequence[float]) -> float:
-    """The 99th percentile; of a few it is nearly the longest, and never more."""
+    """Returns the 99th percentile, which never exceeds the maximum even for small samples."""
     return statistics.quantiles(took, n=100, method="inclusive")[98]
 
 
@@ -164,14 +164,14 @@ def _get(rpc: Rpc) -> object:
 
 
 def rss_mib(server: Server) -> float:
-    """Resident memory of the server's process."""
+    """Returns the resident memory of the server process."""
     assert server.process is not None
     status = Path(f"/proc/{server.process.pid}/status").read_text()
     return int(status.split("VmRSS:")[1].split()[0]) / 1024
 
 
 def anonymous_mib(server: Server) -> float:
-    """Its memory without the pages of the store's file, which the kernel takes back at will."""
+    """Returns the resident memory without file-backed pages, which the kernel can reclaim."""
     assert server.process is not None
     status = Path(f"/proc/{server.process.pid}/status").read_text()
     return int(status.split("RssAnon:")[1].split()[0]) / 1024

@@ -1,4 +1,4 @@
-"""A cluster of processes behind a proxy, and what a round of faults needs to know and do to it."""
+"""A multi-process cluster behind a peer proxy, with helpers for fault injection."""
 
 from __future__ import annotations
 
@@ -29,31 +29,31 @@ _LOCAL_LIST = rpc_pb2.MemberListRequest(linearizable=False)
 __all__ = ("EXIT_DAMAGED", "FLAGS", "HEALTHY_S", "Field", "cli", "mounted", "occupied", "until")
 
 FLAGS = ("--snapshot-catchup-entries=100", "--snapshot-count=100")
-"""So that a member which missed a little more than a hundred writes needs a snapshot."""
+"""Makes a member that missed slightly more than 100 writes need a snapshot."""
 
 EXIT_DAMAGED = 5
 
 HEALTHY_S = 30.0
-"""From the end of a fault until every member serves and agrees, on a machine of two cores. An
-election takes two seconds of it, and a process that starts one or two."""
+"""Time limit on a two-core host for all members to serve and agree after a fault. An election takes
+two seconds and a process start one or two."""
 
 
 def until(condition: Callable[[], object], what: str, timeout_s: float) -> float:
-    """Seconds until the condition held; raises AssertionError with `what` when it does not."""
+    """Waits for the condition and returns the elapsed seconds. Raises AssertionError on timeout."""
     began = time.monotonic()
     most_s = within_s(timeout_s)
     while not condition():
-        assert time.monotonic() - began < most_s, f"{what}: not within {most_s:g} s"
+        assert time.monotonic() - began < most_s, f"{what}: timed out after {most_s:g} s"
         time.sleep(0.05)
     return time.monotonic() - began
 
 
 @contextmanager
 def mounted(directory: Path, *, mib: int) -> Iterator[None]:
-    """A file system of its own, of that size, at `directory`; only root may make one."""
+    """Mounts a tmpfs of the given size at `directory`. Requires root."""
     command = ["mount", "-t", "tmpfs", "-o", f"size={mib}m", "tmpfs", str(directory)]
     if os.geteuid() != 0 or shutil.which("mount") is None:
-        pytest.skip("a small disk needs root, to mount a tmpfs")
+        pytest.skip("mounting a tmpfs requires root")
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         pytest.skip(f"cannot mount a tmpfs here: {done.stderr.strip()}")
@@ -64,11 +64,11 @@ def mounted(directory: Path, *, mib: int) -> Iterator[None]:
 
 
 def occupied(directory: Path, leave_bytes: int = 0) -> Path:
-    """Takes the room on a disk up to `leave_bytes`; returns the file that does it."""
+    """Fills the disk until `leave_bytes` remain and returns the ballast file."""
     ballast = directory / "ballast"
 
     def fits() -> bool:
-        """False if a member wrote at this very moment, a snapshot for example."""
+        """Returns False if a concurrent write, such as a snapshot, used up the space."""
         with ballast.open("wb") as file:
             size_bytes = shutil.disk_usage(directory).free - leave_bytes
             try:
@@ -79,12 +79,12 @@ def occupied(directory: Path, leave_bytes: int = 0) -> Path:
                 return False
         return True
 
-    until(fits, "room for what takes it", 15.0)
+    until(fits, "allocating the ballast file", 15.0)
     return ballast
 
 
 def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """A client command or an offline one, as an operator would type it."""
+    """Runs a client or offline command in a subprocess."""
     return subprocess.run(
         [*KVSTORE[:-1], *arguments],
         capture_output=True,
@@ -96,14 +96,14 @@ def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 class Field:
-    """The cluster under attack. Use as a context manager: it starts and ends everything."""
+    """The cluster that faults are injected into. A context manager that starts and stops it."""
 
     def __init__(self, directory: Path, *, size: int, seed: int, flags: Sequence[str] = ()) -> None:
         self.chance = random.Random(seed)
         self.fired: Counter[str] = Counter()
-        """Every fault that really happened, by kind, but for those of the proxy."""
+        """Injected faults by kind, excluding those of the proxy."""
         self.checked = 0
-        """Offline checks of data directories, all clean."""
+        """Number of offline data directory checks that passed."""
         self.cluster = make_cluster(directory, size=size, extra=(*FLAGS, *flags))
         self.proxy = PeerProxy(random.Random(seed))
         self._ending = ExitStack()
@@ -123,7 +123,7 @@ class Field:
     def __exit__(self, *_: object) -> None:
         self._ending.close()
 
-    # ---- who is who ------------------------------------------------------------------------
+    # ---- member roles ----
 
     @property
     def servers(self) -> list[Server]:
@@ -134,7 +134,7 @@ class Field:
         return len(self.servers)
 
     def leader(self) -> Server:
-        """Who leads, by its own account and that of a majority; waits for one."""
+        """Waits for a member that a majority, including itself, reports as leader."""
         found: list[Server] = []
 
         def look() -> bool:
@@ -149,7 +149,7 @@ class Field:
         return found[0]
 
     def view(self, server: Server) -> str | None:
-        """The name of the leader as this member sees it."""
+        """Returns the name of the leader according to this member."""
         if not server.running:
             return None
         try:
@@ -166,17 +166,17 @@ class Field:
         return chosen
 
     def followers(self) -> list[Server]:
-        """All but the leader, in any order."""
+        """Returns all members except the leader, in random order."""
         return self.by_rank()[1:]
 
     def by_rank(self) -> list[Server]:
-        """The leader, and the others in any order."""
+        """Returns the leader, followed by the other members in random order."""
         leader = self.leader()
         others = [server for server in self.servers if server is not leader]
         return [leader, *self.shuffled(others)]
 
     def id_of(self, name: str) -> int:
-        """The member id, asked of anyone who answers."""
+        """Returns the member ID, looked up on any member that responds."""
         for server in self.servers:
             if not server.running:
                 continue
@@ -188,14 +188,14 @@ class Field:
             for member in members:
                 if member.name == name:
                     return int(member.ID)
-        raise AssertionError(f"nobody knows member {name}")
+        raise AssertionError(f"member {name} not found")
 
-    # ---- well again ------------------------------------------------------------------------
+    # ---- recovery ----
 
     def check_offline(self, server: Server) -> None:
-        """The offline check of a stopped member has nothing to say."""
+        """Asserts that `kvstore check` passes on a stopped member."""
         assert not server.running
-        # A process of its own: the check forks, and this one has gRPC's threads.
+        # Use a subprocess, because the check forks and this process has gRPC threads.
         command = [
             sys.executable,
             "-m",
@@ -208,13 +208,14 @@ class Field:
         self.checked += 1
 
     def start_all(self) -> None:
-        """Starts whoever is down; does not wait."""
+        """Starts all stopped members without waiting."""
         for server in self.servers:
             if not server.running:
                 server.start(wait=False)
 
     def wait_healthy(self) -> float:
-        """Seconds until every member serves linearizable reads, and has no alarm."""
+        """Waits until every member serves linearizable reads without alarms; returns the
+        seconds."""
         began = time.monotonic()
         for server in self.servers:
             left_s = HEALTHY_S - (time.monotonic() - began)

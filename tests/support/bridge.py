@@ -1,4 +1,4 @@
-"""The asyncio client behind a blocking face, so that one test body drives both clients."""
+"""Blocking wrapper around the asyncio client, so that one test can cover both clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Loop:
         self._thread.start()
 
     def run(self, work: Callable[[], Any]) -> Any:
-        """Call `work` in the loop's thread and await what it returns, if it is to be awaited."""
+        """Calls `work` in the loop's thread and awaits the result if it is awaitable."""
 
         async def main() -> Any:
             result = work()
@@ -38,7 +38,7 @@ class _Loop:
 
 
 class _Bridged:
-    """An object of the asyncio client whose calls block."""
+    """Blocking proxy for an object of the asyncio client."""
 
     def __init__(self, loop: _Loop, target: Any) -> None:
         self._loop = loop
@@ -87,7 +87,7 @@ class _Bridged:
 
 
 class _Value:
-    """Keeps an awaitable from being awaited."""
+    """Wrapper that prevents an awaitable from being awaited."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -98,14 +98,14 @@ def _unwrap(value: Any) -> Any:
 
 
 class BridgedClient(_Bridged):
-    """An AsyncClient with a loop of its own."""
+    """An AsyncClient with its own event loop."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         loop = _Loop()
         super().__init__(loop, loop.run(lambda: _Value(AsyncClient(*args, **kwargs))).value)
 
     def close(self) -> None:
-        """Close the client; nothing of it may be left in its loop."""
+        """Closes the client and asserts that it left no tasks behind."""
         if self._loop.loop.is_closed():
             return
         self._loop.run(self._target.close)

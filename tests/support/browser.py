@@ -1,4 +1,4 @@
-"""Drives Debian's Chromium by its DevTools protocol, for tests and pictures of the page.
+"""Drives Debian's Chromium through the DevTools protocol, for web UI tests and screenshots.
 
 async with browser() as chromium:
     tab = await chromium.open("http://127.0.0.1:2381/")
@@ -33,21 +33,21 @@ _KEYS |= {"ArrowDown": 40, "Home": 36, "End": 35}
 
 
 class PageError(AssertionError):
-    """The page has not done what was expected, or a script in it failed."""
+    """An expectation about the page failed, or a script raised an exception."""
 
 
 class Browser:
-    """One Chromium; its tabs share a connection."""
+    """A Chromium instance. Its tabs share one connection."""
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket = socket
         self._last = 0
         self._waiting: dict[int, asyncio.Future[Any]] = {}
         self.heard: dict[str, Callable[[str, Any], None]] = {}
-        """Who hears the events of a session."""
+        """Event handlers by session ID."""
 
     async def read(self) -> None:
-        """Hands out what Chromium says, until it ends."""
+        """Dispatches Chromium's messages until the connection closes."""
         async for message in self._socket:
             told = json.loads(message.data)
             if "id" not in told:
@@ -62,7 +62,7 @@ class Browser:
                 waiting.set_result(told["result"])
 
     async def call(self, method: str, session: str = "", **params: Any) -> Any:
-        """One command of the protocol."""
+        """Sends a DevTools command and returns its result."""
         self._last += 1
         self._waiting[self._last] = waiting = asyncio.get_running_loop().create_future()
         told: dict[str, Any] = {"id": self._last, "method": method, "params": params}
@@ -72,7 +72,7 @@ class Browser:
     async def open(
         self, url: str, *, width: int = 1280, height: int = 800, dark: bool = False, scale: int = 1
     ) -> Tab:
-        """A new tab, in a profile of its own."""
+        """Opens a tab in a new browser context."""
         context = (await self.call("Target.createBrowserContext"))["browserContextId"]
         target = await self.call("Target.createTarget", url="about:blank", browserContextId=context)
         attached = await self.call(
@@ -87,15 +87,15 @@ class Browser:
 
 
 class Tab:
-    """A page that somebody looks at."""
+    """A browser tab."""
 
     def __init__(self, of: Browser, session: str) -> None:
         self._browser = of
         self._session = session
         self.complaints: list[str] = []
-        """What the console has: failures, and what the security policy refused."""
+        """Console errors, including content security policy violations."""
         self.asked: list[str] = []
-        """Every URL that was loaded."""
+        """All requested URLs."""
         of.heard[session] = self._hear
 
     def _hear(self, method: str, params: Any) -> None:
@@ -108,15 +108,15 @@ class Tab:
             self.asked.append(params["request"]["url"])
 
     async def call(self, method: str, **params: Any) -> Any:
-        """One command of the protocol, for this tab."""
+        """Sends a DevTools command to this tab."""
         return await self._browser.call(method, self._session, **params)
 
     async def go(self, url: str) -> None:
-        """Opens another address."""
+        """Navigates to `url`."""
         await self.call("Page.navigate", url=url)
 
     async def look(self, *, width: int, height: int, dark: bool = False, scale: int = 1) -> None:
-        """The size of the window, and what colours the system wants."""
+        """Sets the viewport size and the preferred color scheme."""
         await self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -128,7 +128,7 @@ class Tab:
         await self.call("Emulation.setEmulatedMedia", features=[scheme])
 
     async def run(self, script: str) -> Any:
-        """The value of an expression in the page; promises are waited for."""
+        """Evaluates an expression in the page, awaiting promises."""
         told = await self.call(
             "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
         )
@@ -137,41 +137,43 @@ class Tab:
         return told["result"].get("value")
 
     async def until(self, script: str, timeout_s: float = _UNTIL_S) -> Any:
-        """Waits until an expression is true in the page, and returns its value."""
+        """Waits until an expression is truthy in the page and returns its value."""
         clock = asyncio.get_running_loop().time
         ends = clock() + within_s(timeout_s)
-        # An element arrives as {}.
+        # DOM elements are serialized as {}.
         while (value := await self.run(script)) in (None, False, 0, ""):
             if clock() > ends:
                 text = await self.run("document.body.innerText")
-                raise PageError(f"never true: {script}\n{self.complaints}\n{text[:3000]}")
+                raise PageError(
+                    f"timed out waiting for: {script}\n{self.complaints}\n{text[:3000]}"
+                )
             await asyncio.sleep(0.02)
         return value
 
     async def text(self) -> str:
-        """All that can be read."""
+        """Returns the visible text of the page."""
         return str(await self.run("document.body.innerText"))
 
     async def press(self, key: str) -> None:
-        """A key, as on a keyboard."""
+        """Presses and releases a key."""
         named = {"key": key, "windowsVirtualKeyCode": _KEYS.get(key, 0)}
         text = {"text": "\r"} if key == "Enter" else {"text": key} if len(key) == 1 else {}
         await self.call("Input.dispatchKeyEvent", type="keyDown", **named, **text)
         await self.call("Input.dispatchKeyEvent", type="keyUp", **named)
 
     async def type(self, text: str) -> None:
-        """Letters, one after the other."""
+        """Types the text one character at a time."""
         for each in text:
             await self.press(each)
 
     async def click(self, selector: str) -> None:
-        """The middle of the first element that fits."""
+        """Clicks the center of the first matching element."""
         x, y = await self.middle(selector)
         await self.mouse("mousePressed", x, y)
         await self.mouse("mouseReleased", x, y)
 
     async def middle(self, selector: str) -> tuple[float, float]:
-        """Where an element is."""
+        """Returns the coordinates of an element's center."""
         found = json.dumps(selector)
         box = await self.until(
             f"(() => {{ const el = document.querySelector({found}); if (!el) return null;"
@@ -181,12 +183,12 @@ class Tab:
         return box[0], box[1]
 
     async def mouse(self, kind: str, x: float, y: float) -> None:
-        """Moves or presses it."""
+        """Dispatches a mouse event."""
         pressed = {} if kind == "mouseMoved" else {"button": "left", "clickCount": 1}
         await self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, **pressed)
 
     async def picture(self, form: str = "png", quality: int = 90) -> bytes:
-        """What is in sight; `quality` is that of webp and jpeg."""
+        """Takes a screenshot of the viewport. `quality` applies to WebP and JPEG."""
         await self.run("new Promise(done => requestAnimationFrame(() => setTimeout(done, 100)))")
         fine = {} if form == "png" else {"quality": quality}
         taken = await self.call("Page.captureScreenshot", format=form, **fine)
@@ -195,16 +197,16 @@ class Tab:
 
 @asynccontextmanager
 async def browser() -> AsyncIterator[Browser]:
-    """Starts Chromium without a window, and ends it."""
+    """Runs a headless Chromium for the duration of the block."""
     assert CHROMIUM is not None, "apt-get install --no-install-recommends chromium"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         process = await asyncio.create_subprocess_exec(
             CHROMIUM,
             "--headless=new",
-            "--no-sandbox",  # root has none
+            "--no-sandbox",  # the sandbox is unavailable to root
             "--disable-gpu",
             "--disable-dev-shm-usage",
-            # It talks to this machine alone, whatever it would like to look up elsewhere.
+            # Prevent connections to any other host.
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
             "--no-proxy-server",
             "--disable-background-networking",
@@ -240,7 +242,7 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 def _address(told: Path) -> str:
-    """Chromium writes where it listens."""
+    """Returns the DevTools URL from the port file that Chromium writes."""
     until(lambda: told.exists() and told.read_text().count("\n"), "Chromium")
     port, path = told.read_text().split("\n")[:2]
     return f"ws://127.0.0.1:{port}{path}"

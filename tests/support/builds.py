@@ -1,4 +1,4 @@
-"""Which build of ours is run: the sources or, with KVSTORE_BUILD=compiled, the compiled one."""
+"""Selects the build under test: the sources, or the compiled build with KVSTORE_BUILD=compiled."""
 
 from __future__ import annotations
 
@@ -17,53 +17,56 @@ VARIABLE = "KVSTORE_BUILD"
 
 
 def chosen() -> str:
-    """One of BUILDS; the sources unless the environment says otherwise."""
+    """Returns the selected entry of BUILDS, "source" by default."""
     return os.environ.get(VARIABLE) or "source"
 
 
 def on_path() -> dict[str, str]:
-    """The variables that make a Python process import the chosen build, wherever it is started."""
+    """Returns the environment variables that make a Python process import the selected build."""
     if chosen() == "source":
         return {"PYTHONPATH": str(ROOT)}
-    # Without the second one, `python -m` in the project's directory would find the sources first.
+    # Without PYTHONSAFEPATH, `python -m` in the project directory would import the sources.
     return {"PYTHONPATH": f"{COMPILED}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Of a process that runs ours: this one's, the chosen build, and `more`."""
+    """Returns this process's environment plus the build's variables and `more`."""
     return {**os.environ, **on_path(), **more}
 
 
 def choose(build: str) -> None:
-    """Has servers run that build from now on; raises ValueError if it is not there."""
+    """Selects the build for servers started from now on. Raises ValueError if it is missing."""
     if build not in BUILDS:
-        raise ValueError(f"{VARIABLE}={build}: {' or '.join(BUILDS)} is wanted")
+        raise ValueError(f"{VARIABLE}={build}: expected {' or '.join(BUILDS)}")
     check = [ROOT / "scripts" / "compile", "--check"]
     if build == "compiled" and subprocess.run(check, check=False).returncode != 0:
-        raise ValueError("there is no compiled build of these sources: run `make compiled`")
+        raise ValueError("the compiled build is missing or out of date: run `make compiled`")
     os.environ[VARIABLE] = build
 
 
 def adopt() -> None:
-    """Has this process and all that it starts run the chosen build, too.
+    """Makes this process and its children use the selected build.
 
-    To be called before anything of ours is imported.
+    Must be called before any project module is imported.
     """
     os.environ.update(on_path())
     if chosen() == "compiled":
         sys.path.insert(0, str(COMPILED))
-        # At once: pytest puts the project's directory in front again.
+        # Import now, because pytest later moves the project directory to the front of the path.
         for package in ("raft", "kvstore"):
             importlib.import_module(package)
 
 
 def keep_source(package: str) -> None:
-    """Takes the modules of one package from the sources, whatever build was chosen.
+    """Imports one package from source regardless of the selected build.
 
-    Only if nothing compiled imports them, and before anything else does.
+    Must be called before the package is imported. No compiled module may import it.
     """
     if chosen() == "compiled":
         loaded = [name for name in sys.modules if name.startswith(f"{package}.")]
         if any(not str(sys.modules[name].__file__).endswith(".py") for name in loaded):
-            raise RuntimeError(f"{package} was imported compiled: run these tests by themselves")
+            raise RuntimeError(
+                f"{package} was already imported from the compiled build: run these tests "
+                "separately"
+            )
         importlib.import_module(package).__path__ = [str(ROOT.joinpath(*package.split(".")))]

@@ -1,8 +1,8 @@
-"""Rounds of faults on one cluster: traffic, fault, well again, and everything judged.
+"""Runs fault rounds on a cluster: traffic, fault, recovery and verification.
 
-The checkers need a history that began on an empty store, so each round is judged on everything
-since the cluster's start; whoever runs many rounds begins a new cluster after a few
-(`ROUNDS_PER_CLUSTER`), which keeps the search short.
+The checkers need a history that starts from an empty store, so each round is checked against
+everything since the cluster started. Long runs start a new cluster every `ROUNDS_PER_CLUSTER`
+rounds to keep the search short.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ __all__ = ("ROUNDS_PER_CLUSTER", "Campaign", "Round", "run")
 
 ROUNDS_PER_CLUSTER = 8
 BEFORE_MIN, AFTER_MIN = 30, 30
-"""Requests that must succeed before the fault and after it: below, a round proves nothing."""
+"""Requests that must succeed before and after the fault for a round to be meaningful."""
 WAIT_S = 15.0
 VOID_MAX = 2
-"""How often a void round is repeated."""
+"""Maximum number of retries of a void round."""
 
 
 @dataclass(frozen=True)
 class Round:
-    """What happened in one round."""
+    """Statistics of one round."""
 
     fault: str
     size: int
     requests: int
     unknown: int
     during: int
-    """Requests that succeeded while the fault lasted, and while the cluster came to itself."""
+    """Requests that succeeded during the fault and the recovery."""
     fault_s: float
     healthy_s: float
     judged: int
-    """Length of the history that was judged, with the rounds before."""
+    """Length of the checked history, including earlier rounds."""
     void: bool
 
     def __str__(self) -> str:
@@ -54,12 +54,12 @@ class Round:
         return (
             f"{state:4} {self.fault} ({self.size} members): {self.requests} requests, "
             f"{self.unknown} unknown, {self.during} during {self.fault_s:.1f} s of fault, healthy "
-            f"{self.healthy_s:.1f} s later, history of {self.judged} judged"
+            f"{self.healthy_s:.1f} s later, {self.judged} operations checked"
         )
 
 
 class Campaign:
-    """One cluster, its traffic and its rounds."""
+    """A cluster with its traffic and completed rounds."""
 
     def __init__(self, field: Field, *, seed: int) -> None:
         self.field = field
@@ -67,7 +67,7 @@ class Campaign:
         self.rounds: list[Round] = []
 
     def round(self, name: str, fault: Fault) -> Round:
-        """Raises AssertionError if anything was violated; a void round is not green either."""
+        """Runs one round. Raises AssertionError on a violation; a void round is not a pass."""
         field, load = self.field, self.load
         known, fired = len(load.history), field.fired + field.proxy.fired
         with load.running():
@@ -79,7 +79,7 @@ class Campaign:
             healthy_s = field.wait_healthy()
             during = load.acknowledged - acknowledged
             enough &= load.wait_acknowledged(AFTER_MIN, WAIT_S)
-        assert field.fired + field.proxy.fired != fired, f"{name}: no fault has fired"
+        assert field.fired + field.proxy.fired != fired, f"{name}: no fault was injected"
         self._judge()
         new = load.history[known:]
         result = Round(
@@ -98,7 +98,7 @@ class Campaign:
         return result
 
     def _judge(self) -> None:
-        """Every member answers the last question alike, and all that was said before fits."""
+        """Asserts that all members agree on a final read and that the history is consistent."""
         load, field = self.load, self.field
         hashes = settled_hashes(field.cluster)
         assert len(set(hashes)) == 1, hashes
@@ -108,17 +108,17 @@ class Campaign:
                 def answers(rpc: Rpc = rpc) -> bool:
                     return load.ask(rpc, load.number(), Range(b"k", b"l")).outcome is Outcome.OK
 
-                until(answers, f"{server.name} does not answer", HEALTHY_S)
+                until(answers, f"{server.name} does not respond", HEALTHY_S)
         log = replayed(field.shuffled()[0].endpoint, hashes[0][0])
         judge(load.history, load.watches, log).demand()
 
     def finish(self) -> None:
-        """Every member stops in order, its directory is whole, its log holds no bug's trace."""
+        """Stops every member cleanly, then checks its data directory and its log for tracebacks."""
         for server in self.field.servers:
             assert server.stop() == 0, server.log()[-2000:]
             self.field.check_offline(server)
             for line in server.log().splitlines():
-                expected = "kvstore.store.storage.errors." in line  # a disk that is full or damaged
+                expected = "kvstore.store.storage.errors." in line  # full or corrupt disk
                 assert "Traceback" not in line or expected, line
 
 
@@ -130,9 +130,9 @@ def run(
     seed: int,
     size: Callable[[int], int] = lambda _: 3,
 ) -> Counter[str]:
-    """Runs a round of each fault, on as many clusters as that takes; prints and records counts.
+    """Runs one round per fault on as many clusters as needed, and prints and records the counts.
 
-    `size` gives the members of the n-th cluster.
+    `size` returns the member count of the n-th cluster.
     """
     total: Counter[str] = Counter()
     waiting = iter(faults)
@@ -158,11 +158,11 @@ def _until_it_counts(campaign: Campaign, label: str, fault: Fault) -> None:
     for _ in range(1 + VOID_MAX):
         if not campaign.round(label, fault).void:
             return
-    raise AssertionError(f"{label}: void {1 + VOID_MAX} times, so it shows nothing")
+    raise AssertionError(f"{label}: inconclusive after {1 + VOID_MAX} void rounds")
 
 
 def tally(campaign: Campaign) -> Counter[str]:
-    """A campaign in numbers."""
+    """Returns the statistics of a campaign."""
     load, field, rounds = campaign.load, campaign.field, campaign.rounds
     numbers = Counter(
         {

@@ -1,4 +1,4 @@
-"""Authorities and certificates for tests, made in a few milliseconds each."""
+"""Certificate authorities and certificates for tests, each generated in a few milliseconds."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 @dataclass
 class Issued:
-    """A certificate and its key, in files."""
+    """A certificate file and its key file."""
 
     cert: Path
     key: Path
     certificate: x509.Certificate
 
     def replace_by(self, other: Issued) -> None:
-        """Takes the place of the files, as a careful operator does it: whole files, one by one."""
+        """Atomically replaces the key file and then the certificate file."""
         for mine, new in ((self.key, other.key), (self.cert, other.cert)):
             draft = mine.with_suffix(".draft")
             draft.write_bytes(new.read_bytes())
@@ -52,7 +52,7 @@ class Issued:
 
 
 class Authority:
-    """Signs certificates; its own stands in `file`."""
+    """A certificate authority. Its own certificate is stored in `file`."""
 
     def __init__(
         self, directory: Path, name: str = "authority", above: Authority | None = None
@@ -62,7 +62,8 @@ class Authority:
         self.name = _name(name)
         self._key = ec.generate_private_key(ec.SECP256R1())
         self.above = above
-        """Has signed this one's certificate, which then goes along with those that it signs."""
+        """The parent CA. If set, issued certificates include this CA's certificate in their
+        chain."""
         self.certificate = (above or self)._sign(
             self.name, self._key, [x509.BasicConstraints(ca=True, path_length=None)]
         )
@@ -85,7 +86,7 @@ class Authority:
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - timedelta(days=3))
             .not_valid_after(now + timedelta(days=days))
-            # Authorities of the same name are told apart by their keys.
+            # Key identifiers distinguish CAs that have the same name.
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
             .add_extension(
                 x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False
@@ -103,7 +104,7 @@ class Authority:
         days: float = 2,
         uses: Sequence[x509.ObjectIdentifier] = _BOTH,
     ) -> Issued:
-        """A certificate for clients and servers; `days` below 0: it has ended."""
+        """Issues a client and server certificate. A negative `days` makes it expired."""
         key = ec.generate_private_key(ec.SECP256R1())
         extensions: list[x509.ExtensionType] = [x509.ExtendedKeyUsage(uses)]
         if hosts:
@@ -120,7 +121,7 @@ class Authority:
         return issued
 
     def revoke(self, *revoked: Issued | Authority, days: float = 2, form: str = "PEM") -> bytes:
-        """A list of revoked certificates."""
+        """Returns a certificate revocation list."""
         now = datetime.now(UTC)
         builder = (
             x509.CertificateRevocationListBuilder()

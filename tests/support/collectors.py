@@ -1,4 +1,4 @@
-"""Takes spans on loopback, as collectors for tracing do: in Zipkin's form, or OTLP by gRPC."""
+"""Loopback trace collectors for Zipkin and for OTLP over gRPC."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _EXPORT = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 
 
 class ZipkinCollector(ThreadingHTTPServer):
-    """Keeps the spans that came."""
+    """Records the spans it receives."""
 
     daemon_threads = True
 
@@ -34,7 +34,7 @@ class ZipkinCollector(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         assert isinstance(self.server, ZipkinCollector)
-        body = b""  # Envoy sends chunks
+        body = b""  # Envoy uses chunked encoding
         while size := int(self.rfile.readline(), 16):
             body += self.rfile.read(size)
             self.rfile.readline()
@@ -45,11 +45,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_: Any) -> None:
-        """Nobody reads it."""
+        """Suppresses the request log."""
 
 
 class OtlpCollector:
-    """Keeps the messages that came, as bytes: they name the service in plain."""
+    """Records raw export requests, in which the service name appears verbatim."""
 
     def __init__(self) -> None:
         self.messages: list[bytes] = []

@@ -1,4 +1,4 @@
-"""The command `kvstore` as a process of its own."""
+"""Runs the `kvstore` command in a subprocess."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ("kvstore",)
 
 
 def kvstore(*argv: str, code: int = 0) -> str:
-    """What it prints, or what it says on the other channel if it is to fail with `code`."""
+    """Asserts the exit code and returns stdout, or stderr if `code` is nonzero."""
     done = subprocess.run(
         [sys.executable, "-m", "kvstore.cli.main", *argv],
         capture_output=True,

@@ -1,10 +1,9 @@
-"""Damage to the data directories of stopped members, and the operator's way back.
+"""Corrupts the data directories of stopped members and recovers them as an operator would.
 
-A damaged log is refused: the member ends with a sentence and exit code 5, touches nothing, and
-is replaced as docs/how-to/cluster-membership.md says (`member replace`, directory aside, start
-empty).
-A damaged store or snapshot is put right from what else is there; where that is not enough, the
-member says so and is replaced, too.
+A member with a corrupt WAL exits with an error message and code 5 without modifying anything. It is
+replaced as described in docs/how-to/cluster-membership.md (`member replace`, move the directory
+away, start empty). A corrupt store or snapshot is rebuilt from the remaining data. If that is not
+possible, the member reports it and is replaced too.
 """
 
 from __future__ import annotations
@@ -29,10 +28,11 @@ __all__ = ("DAMAGES", "REPLACEMENTS", "bring_back", "refuses", "replace")
 
 _ADVICE = "Replace this member"
 _STARTS_MAX = 4
-"""Until a member with a damaged store has noticed all of it: each time it ends and is started."""
+"""Maximum restarts for a member to detect all corruption in its store. It exits at each
+detection."""
 
 
-# ---- what can be damaged ----------------------------------------------------------------------
+# ---- kinds of corruption ----
 
 
 def wal_segments(server: Server) -> list[Path]:
@@ -40,7 +40,7 @@ def wal_segments(server: Server) -> list[Path]:
 
 
 def written(segment: Path) -> int:
-    """Bytes in front of the zeros that a segment is made with."""
+    """Returns the size of the segment without its preallocated zeros."""
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
@@ -57,7 +57,7 @@ def flip(path: Path, offset: int, bit: int) -> None:
 
 
 def flip_wal(field: Field, server: Server, stripe: tuple[float, float] = (0.0, 1.0)) -> None:
-    """One bit of the log's written part, within the stripe (fractions of it)."""
+    """Flips one bit in the written part of the WAL, between the fractions given by `stripe`."""
     segment = field.chance.choice(wal_segments(server))
     used = written(segment) - HEADER_BYTES
     low, high = (HEADER_BYTES + int(used * part) for part in stripe)
@@ -66,14 +66,14 @@ def flip_wal(field: Field, server: Server, stripe: tuple[float, float] = (0.0, 1
 
 
 def cut_wal(field: Field, server: Server) -> None:
-    """The log's last file ends somewhere in what was written long ago."""
+    """Truncates the last WAL segment well before the end of its data."""
     segment = wal_segments(server)[-1]
     os.truncate(segment, field.chance.randrange(HEADER_BYTES, written(segment) * 3 // 4))
     field.fired["log cut short"] += 1
 
 
 def flip_store(field: Field, server: Server) -> None:
-    """A bit in each page of the store but the two that say where everything is."""
+    """Flips one bit in every page of the store except the two meta pages."""
     path = store_file(server)
     for page in range(2, path.stat().st_size // 4096):
         flip(path, page * 4096 + field.chance.randrange(4096), field.chance.randrange(8))
@@ -81,7 +81,7 @@ def flip_store(field: Field, server: Server) -> None:
 
 
 def flip_values(field: Field, server: Server) -> None:
-    """Only bytes of values: no page structure shows it, the checksums alone."""
+    """Corrupts only value bytes, which only the checksums can detect."""
     path = store_file(server)
     data = bytearray(path.read_bytes())
     found = [match.start() for match in re.finditer(rb"[0-9a-z]{3,}", data)]
@@ -97,7 +97,7 @@ def remove_store(field: Field, server: Server) -> None:
 
 
 def flip_snapshots(field: Field, server: Server) -> None:
-    """Every snapshot file, and the store is gone: nothing leads up to a log that was cut."""
+    """Corrupts every snapshot and removes the store, so that a compacted log has no base state."""
     for path in (server.data_dir / "member" / "snap").glob("*.kvs"):
         flip(path, field.chance.randrange(path.stat().st_size), field.chance.randrange(8))
         field.fired["flipped in a snapshot"] += 1
@@ -107,18 +107,18 @@ def flip_snapshots(field: Field, server: Server) -> None:
 Damage = Callable[[Field, Server], None]
 
 
-# ---- the way back -----------------------------------------------------------------------------
+# ---- recovery ----
 
 
 def fingerprint(server: Server) -> dict[str, bytes]:
-    """What is in the log's directory."""
+    """Returns the SHA-256 of each WAL segment."""
     return {path.name: sha256(path.read_bytes()).digest() for path in wal_segments(server)}
 
 
 def refuses(server: Server) -> None:
-    """A start ends with the sentence and the exit code, and leaves the log as it is.
+    """Asserts that the member exits with the expected message and code and leaves the WAL intact.
 
-    It ends before it has listened for peers: it asks for no vote, and gives none.
+    It must exit before listening for peers, so that it neither requests nor grants a vote.
     """
     before, said = fingerprint(server), len(server.log())
     server.start(wait=False)
@@ -127,13 +127,13 @@ def refuses(server: Server) -> None:
     assert code == EXIT_DAMAGED, f"exit code {code}:\n{log[-3000:]}"
     assert _ADVICE in log and "Traceback" not in log, log[-3000:]
     assert "connected to member" not in log, log[-3000:]
-    assert fingerprint(server) == before, "a damaged log must not be touched"
+    assert fingerprint(server) == before, "a corrupt WAL must not be modified"
 
 
 def replace(field: Field, server: Server) -> None:
-    """The steps of docs/how-to/cluster-membership.md, with the command that it gives."""
+    """Replaces a member using the steps in docs/how-to/cluster-membership.md."""
     assert not server.running
-    # A change that is handed to a leader just dead is lost, and its outcome is not known.
+    # A change forwarded to a leader that just died is lost, with an unknown outcome.
     field.leader()
     healthy = next(s for s in field.shuffled() if s.running and s is not server)
     member = f"{field.id_of(server.name):x}"
@@ -147,7 +147,7 @@ def replace(field: Field, server: Server) -> None:
 
 
 def run(*arguments: str) -> str:
-    """An operator's command, again while the cluster is not ready for a change."""
+    """Runs a command, retrying while the cluster is not ready for a membership change."""
     deadline = time.monotonic() + HEALTHY_S
     while (done := cli(*arguments)).returncode != 0:
         patient = "unhealthy cluster" in done.stderr or "leader" in done.stderr
@@ -156,7 +156,7 @@ def run(*arguments: str) -> str:
 
 
 def bring_back(field: Field, server: Server) -> None:
-    """Starts a damaged member until it is healthy, or refused for good and replaced."""
+    """Restarts a corrupt member until it is healthy, or replaces it if it cannot recover."""
     for _ in range(_STARTS_MAX):
         said = len(server.log())
         server.start(wait=False)
@@ -171,11 +171,11 @@ def bring_back(field: Field, server: Server) -> None:
             refuses(server)
             replace(field, server)
             return
-    raise AssertionError(f"{server.name} still ends after {_STARTS_MAX} starts")
+    raise AssertionError(f"{server.name} still exits after {_STARTS_MAX} starts")
 
 
 def reads_everything(server: Server) -> bool:
-    """Whether the member can read its whole store; it ends when a checksum does not fit."""
+    """Returns whether the member can read its entire store. It exits on a checksum mismatch."""
     with Rpc(server.endpoint, timeout_s=20) as rpc:
         try:
             rpc.range("\0", "\0", serializable=True)
@@ -189,7 +189,7 @@ def reads_everything(server: Server) -> bool:
 
 
 def on_one(damage: Damage) -> Fault:
-    """A member dies, its files are damaged, it comes back or is replaced; the others go on."""
+    """Returns a fault that kills and corrupts one member, then recovers or replaces it."""
 
     def fault(field: Field) -> None:
         victim = field.shuffled()[0]
@@ -201,9 +201,9 @@ def on_one(damage: Damage) -> Fault:
 
 
 def helix(field: Field) -> None:
-    """Each member is damaged elsewhere: one its log, one its store, one store and snapshots.
+    """Corrupts different files on each member while all of them are down.
 
-    All are down at once; what is left of each is enough to put the whole together again.
+    The intact parts together are enough to recover the cluster.
     """
     kinds: Sequence[Damage] = (flip_wal, remove_store, flip_store, flip_values, flip_store)
     victims = field.shuffled()
@@ -220,7 +220,7 @@ def helix(field: Field) -> None:
 
 
 def come_back_together(field: Field, server: Server) -> None:
-    """As `bring_back`, for members that need each other for being healthy."""
+    """Like `bring_back`, for members that can only become healthy together."""
     deadline = time.monotonic() + 2 * HEALTHY_S
     while not (server.running and server.healthy() and reads_everything(server)):
         assert time.monotonic() < deadline, server.log()[-3000:]
@@ -232,9 +232,9 @@ def come_back_together(field: Field, server: Server) -> None:
 
 
 def helix_of_logs(field: Field) -> None:
-    """The log of each member in another stripe: all refuse, for only an operator can tell what
+    """Corrupts a different stripe of each member's WAL and asserts that none of them starts.
 
-    of them to believe. Here the bits are known, and are flipped back.
+    Only an operator could decide which log to trust. The test restores the original bytes.
     """
     victims = field.shuffled()
     kill(field, victims)

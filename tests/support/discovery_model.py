@@ -1,9 +1,9 @@
-"""A small world of resources, and clients that follow it as Envoy and gRPC do; without any server.
+"""In-memory model of xDS resources and of Envoy-like and gRPC-like clients.
 
-What they assert while they run:
+The clients assert these invariants:
 
-- They are told nothing more of a kind before they have answered.
-- A route that they get leads to clusters that work, and no cluster is taken away from a route.
+- They receive no further response of a type before they have acknowledged the last one.
+- Routes only refer to working clusters, and no cluster is removed while a route uses it.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ NOTHING = Made(ABSENT)
 
 
 class World:
-    """Resources as they should be, and as they are made some time later."""
+    """The desired resources and the versions built from them some time later."""
 
     def __init__(self, random: Random, *, all_endpoints: bool = False) -> None:
-        """`all_endpoints`: there are always some for each cluster."""
+        """With `all_endpoints`, every cluster always has endpoints."""
         self.random = random
         self._all_endpoints = all_endpoints
         self.wanted: dict[Reference, Made] = {}
@@ -57,7 +57,7 @@ class World:
         return self.made.get(each) == self.wanted.get(each, NOTHING)
 
     def change(self) -> None:
-        """Something happens."""
+        """Makes a random change."""
         random = self.random
         number = random.randrange(6)
         clusters = [Reference(CLUSTER, f"c{each}") for each in random.sample(range(6), 2)]
@@ -65,7 +65,7 @@ class World:
             case 0 | 1:
                 self.put(ENDPOINTS, f"e{number}")
             case 2 | 3:
-                # Two clusters may have the same endpoints.
+                # Two clusters may share endpoints.
                 self.put(CLUSTER, f"c{number}", Reference(ENDPOINTS, f"e{number // 2}"))
             case 4 | 5:
                 self.put(ROUTES, f"r{number % 3}", *clusters)
@@ -78,7 +78,7 @@ class World:
                 self.drop(ENDPOINTS, f"e{number}")
 
     def reached(self, roots: Iterable[Reference]) -> set[Reference]:
-        """All that there is and that these lead to."""
+        """Returns all existing resources reachable from `roots`."""
         ahead, found = list(roots), set()
         while ahead:
             each = ahead.pop()
@@ -89,16 +89,16 @@ class World:
 
 
 class Sent(NamedTuple):
-    """A response on its way."""
+    """A response in flight."""
 
     push: Push
     bodies: dict[str, Made]
     absent: set[str]
-    """Names that there is nothing of."""
+    """Names of resources that do not exist."""
 
 
 class Client:
-    """What all of them do. They differ in what they want by name."""
+    """Base class of the model clients, which differ in what they subscribe to by name."""
 
     def __init__(self, world: World, *, whole: bool, refuses: float = 0.0) -> None:
         self.world = world
@@ -110,15 +110,15 @@ class Client:
         self.connect()
 
     def connect(self) -> None:
-        """A new connection, perhaps to another server."""
+        """Opens a new stream, possibly to another server."""
         kind = WholeDialogue if self.whole else DeltaDialogue
         self.looked_for: set[Reference] = set()
         self.inbox: deque[Sent] = deque()
         self.outbox: deque[Any] = deque()
         self.unanswered: Counter[ResourceType] = Counter()
         self.anew: set[ResourceType] = set()
-        """Kinds for which it was asked without the name of a response. The server cannot know
-        whether the client has seen any."""
+        """Types requested without a nonce, for which the server cannot know whether the client has
+        seen a response."""
         self.nonces: dict[ResourceType, str] = {}
         self.dialogue: Dialogue = kind(self.look, lambda: self.world.own, self.forget)
         for each in ResourceType:
@@ -127,9 +127,9 @@ class Client:
 
     wild: tuple[ResourceType, ...] = ()
     says_star = False
-    """Who has ever named something has to say that it wants the rest as well."""
+    """A client that has ever subscribed by name must request the wildcard explicitly."""
 
-    # ---- the server's side ---------------------------------------------------------------------
+    # ---- server side ----
 
     def look(self, each: Reference) -> Made | None:
         self.looked_for.add(each)
@@ -164,7 +164,7 @@ class Client:
         self.inbox.append(Sent(push, bodies, absent))
 
     def run(self, steps: int = 100_000) -> None:
-        """So many steps in any order, or until nothing is left to do."""
+        """Runs up to `steps` steps in random order, stopping when idle."""
         for _ in range(steps):
             unmade = (each for each in sorted(self.looked_for) if not self.world.is_made(each))
             found: list[Callable[[], Any]] = [lambda each=each: self.make(each) for each in unmade]
@@ -174,7 +174,7 @@ class Client:
                 return
             self.world.random.choice(found)()
             self.serve()
-        assert steps < 100_000, "it never ends"
+        assert steps < 100_000, "the model does not converge"
 
     def deliver(self) -> None:
         request = self.outbox.popleft()
@@ -182,7 +182,7 @@ class Client:
             self.anew.add(request.kind)
         self.dialogue.ask(request)  # type: ignore[attr-defined]
 
-    # ---- the client's side ---------------------------------------------------------------------
+    # ---- client side ----
 
     def receive(self) -> None:
         sent = self.inbox.popleft()
@@ -210,15 +210,15 @@ class Client:
         )
 
     def want(self) -> None:
-        """Asks for what the resources refer to."""
+        """Subscribes to the resources that the current ones refer to."""
         raise AssertionError
 
     def known(self, kind: ResourceType) -> dict[str, str]:
-        """Versions for another server."""
+        """Returns the initial resource versions for a new stream."""
         return {name: made.version for name, made in self.has[kind].items()}
 
     def name(self, kind: ResourceType, names: set[str]) -> None:
-        """Wants these of a kind from now on."""
+        """Replaces the subscriptions of a type."""
         before, self.named[kind] = self.named[kind], names
         if names != before:
             for gone in () if kind in self.wild else before - names:
@@ -255,19 +255,19 @@ def referred(has: Iterable[Made], kind: ResourceType) -> set[str]:
 
 
 class EnvoyLike(Client):
-    """Wants all that is meant for it, and asks by name for what that refers to. A cluster that it
-    gets waits for endpoints; the old one works until then."""
+    """Subscribes by wildcard, and by name to referenced resources. A new cluster warms until it has
+    endpoints; the old version stays active until then."""
 
     wild = WILD
 
     def __init__(self, world: World, *, whole: bool = False, refuses: float = 0.0) -> None:
         self.waiting: dict[str, Made] = {}
         self.absent: set[str] = set()
-        """Clusters of which it was told that there are none."""
+        """Clusters that the server reported as nonexistent."""
         super().__init__(world, whole=whole, refuses=refuses)
 
     def demand(self, name: str) -> None:
-        """A request wants a cluster that no route names; or none has for a while."""
+        """Toggles the on-demand subscription to a cluster that no route refers to."""
         self.says_star = True
         self.name(CLUSTER, self.named[CLUSTER] ^ {name})
 
@@ -317,7 +317,7 @@ class EnvoyLike(Client):
 
 
 class GrpcLike(Client):
-    """Asks by name for its targets, and for what these refer to."""
+    """Subscribes by name to its targets and to the resources they refer to."""
 
     def __init__(self, world: World, *, refuses: float = 0.0) -> None:
         super().__init__(world, whole=True, refuses=refuses)

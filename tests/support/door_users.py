@@ -1,4 +1,4 @@
-"""Users of members in this process, made by etcd's calls, for tests of gateways."""
+"""Creates users on in-process members through etcd's Auth API, for HTTP front end tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ __all__ = ("Users",)
 
 
 class Users:
-    """Calls of etcd's Auth service, by root once there is one. A user's password is its name."""
+    """Client of etcd's Auth service, acting as root once auth is enabled. Passwords equal user
+    names."""
 
     def __init__(self, opened: Doors) -> None:
         api = next(iter(opened.apis.values()))
@@ -30,7 +31,7 @@ class Users:
         return await self._calls.ask(path, request, Caller(metadata, "", None))
 
     async def add(self, user: str, *folders: bytes) -> None:
-        """One that may read and write these folders."""
+        """Adds a user with read and write permission on the given prefixes."""
         await self("UserAdd", name=user, password=user)
         await self("RoleAdd", name=user)
         for folder in folders:
@@ -39,7 +40,7 @@ class Users:
         await self("UserGrantRole", user=user, role=user)
 
     async def enable(self) -> None:
-        """From here on everybody needs a token."""
+        """Creates the root user and enables authentication."""
         await self.add("root")
         await self("AuthEnable")
         self._root = await self.token("root")
@@ -49,7 +50,7 @@ class Users:
         return token
 
     async def lasting_token(self, user: str) -> str:
-        """One for a program, which no login gives."""
+        """Creates a long-lived token, as opposed to a login token."""
         request = tokens_pb2.CreateTokenRequest(name=user).SerializeToString()
         answer = await self._ask("/kvstore.auth.v1.Tokens/Create", request)
         secret: str = tokens_pb2.CreateTokenResponse.FromString(answer).secret

@@ -1,7 +1,7 @@
-"""Members in this process with a gateway each, for tests that speak HTTP to them.
+"""In-process members with one HTTP front end each.
 
-async with doors(tmp_path, make_app, "a", "b", "c") as opened:
-    answer = await opened.get("/v1/status/leader")
+async with doors(tmp_path, make_app, "a", "b", "c") as cluster:
+    response = await cluster.get("/v1/status/leader")
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ("Answered", "Doors", "doors")
 
 @dataclass
 class Answered:
-    """A response that was read to its end."""
+    """A fully read HTTP response."""
 
     status: int
     headers: Any
@@ -41,7 +41,7 @@ class Answered:
 
 
 class Doors:
-    """The open gateways, by the names of their members."""
+    """The running front ends, by member name."""
 
     def __init__(self, made: World, session: aiohttp.ClientSession) -> None:
         self.world = made
@@ -50,7 +50,7 @@ class Doors:
         self.apis: dict[str, Api] = {}
 
     async def ask(self, method: str, path: str, *, member: str = "", **options: Any) -> Answered:
-        """One request to a member, the first unless told otherwise; `options` are aiohttp's."""
+        """Sends a request to `member`, by default the first. `options` are passed to aiohttp."""
         url = self.urls[member or next(iter(self.urls))]
         async with self.session.request(method, url + path, **options) as response:
             return Answered(response.status, response.headers, await response.read())
@@ -71,7 +71,7 @@ async def doors(
     logins: LoginConfig | None = None,
     **fields: Any,
 ) -> AsyncIterator[Doors]:
-    """`fields`: of the surroundings. Without names there is one member."""
+    """Starts the named members, or one by default. `fields` are passed to `Surroundings`."""
     servers: list[HttpServer] = []
     async with (
         world(directory, *(names or ("a",)), check_networks=check_networks) as made,

@@ -1,4 +1,4 @@
-"""Short forms of Kubernetes' Service and EndpointSlice."""
+"""Builders for Kubernetes Service and EndpointSlice objects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ("endpoint", "endpoint_slice", "service")
 
 
 def service(name: str, *ports: dict[str, Any], **spec: Any) -> dict[str, Any]:
-    """Without `ports`, the Service has the unnamed port 8080."""
+    """Builds a Service, by default with the unnamed port 8080."""
     spec = {"ports": list(ports or ({"port": 8080},)), **spec}
     metadata = {"name": name, "namespace": "shop"}
     return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
@@ -25,7 +25,7 @@ def endpoint_slice(
     labels: dict[str, str] | None = None,
     **fields: Any,
 ) -> dict[str, Any]:
-    """The slice `web-1` belongs to the Service `web`."""
+    """Builds an EndpointSlice. A slice named `web-1` belongs to the Service `web`."""
     labels = {"kubernetes.io/service-name": name.rpartition("-")[0], **(labels or {})}
     return {
         "apiVersion": "discovery.k8s.io/v1",
