@@ -71,7 +71,7 @@ class Watchdog:
             silent = silent + 1 if self._rounds == seen else 0
             seen = self._rounds
             if self._ends or self._asked.is_set():
-                # The loop stops during shutdown, so only the shutdown timeout applies.
+                # This limits the entire shutdown, including the part after the loop has stopped.
                 ending += 1
                 if ending > END_PATIENCE_LOOKS:
                     self._end("shutdown timed out")

@@ -295,7 +295,7 @@ def test_all_settings_of_etcds_sample_file_are_accepted(tmp_path: Path) -> None:
     assert config.node.name == "default"
     assert settings.text("log-level") == "debug"
     assert settings.flag("strict-reconfig-check") is False
-    assert any("tls-max-version is accepted without effect" in note for note in config.notes)
+    assert any("tls-max-version has no effect" in note for note in config.notes)
 
 
 def test_missing_or_oversized_file_is_rejected(tmp_path: Path) -> None:
