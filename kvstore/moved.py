@@ -35,8 +35,11 @@ def _pairs(section: str) -> dict[str, str]:
     return dict(zip(words[::3], words[2::3], strict=True))
 
 
-MODULES, NAMES = _read_aliases()
-"""The new path of each moved module, and each module's section of renamed names.
+_ALIASES = _read_aliases()
+MODULES = _ALIASES[0]
+"""The current path of each moved module."""
+NAMES = _ALIASES[1]
+"""Each module's section of renamed names.
 
 A section is parsed only when an old name is used, to keep process startup fast.
 """

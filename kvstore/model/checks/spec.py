@@ -224,12 +224,12 @@ def _validate_times(check: Check, interval_min_s: float) -> None:
         raise BadCheck(f"name must be at most {limits.NAME_CHARS_MAX} printable characters")
     if not interval_min_s <= check.interval_s <= limits.INTERVAL_MAX_S:
         raise BadCheck(
-            f"invalid interval {check.interval_s:g} s: must be between {interval_min_s:g} s and "
+            f"invalid interval {check.interval_s:.15g} s: must be between {interval_min_s:g} s and "
             f"{limits.INTERVAL_MAX_S:g} s"
         )
     if not limits.TIMEOUT_MIN_S <= check.timeout_s <= check.interval_s:
         raise BadCheck(
-            f"invalid timeout {check.timeout_s:g} s: must be between {limits.TIMEOUT_MIN_S:g} s "
+            f"invalid timeout {check.timeout_s:.15g} s: must be between {limits.TIMEOUT_MIN_S:g} s "
             f"and the interval of {check.interval_s:g} s"
         )
     for what, number in (
