@@ -1,7 +1,7 @@
-"""A real Envoy, and a small server that tells it what a `Translation` makes.
+"""A real Envoy and a minimal xDS server that serves the output of a `Translation`.
 
-The server is no more than the tests of the translation need: it sends everything again that has
-changed, clusters before routes, and counts what was refused.
+The server does only what the translation tests need: it resends changed resources, clusters before
+routes, and records NACKs.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from tests.support.quiet import until
 
 ORDER = ("Cluster", "ClusterLoadAssignment", "Listener", "RouteConfiguration")
 WILD = ("Cluster", "Listener")
-"""Of these an Envoy gets what it needs without naming it."""
+"""Resource types that Envoy subscribes to by wildcard."""
 
 
 def envoy() -> str:
-    """The program; skips the test if it is missing (fails with KVSTORE_REQUIRE_ALL=1)."""
+    """Returns the Envoy binary. Skips the test if it is missing, or fails with
+    KVSTORE_REQUIRE_ALL=1."""
     path = Path(sys.executable).with_name("envoy")
     if not path.exists():
         if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
@@ -41,10 +42,10 @@ def envoy() -> str:
 
 
 class Discovery:
-    """Tells proxies and gRPC programs what a translation makes for them."""
+    """An xDS server that serves a translation to proxies and proxyless gRPC clients."""
 
     def __init__(self, translation: Any, *others: Callable[[Any], None]) -> None:
-        """`others` add services of their own to the server."""
+        """Each of `others` registers additional services on the gRPC server."""
         import grpc
         from envoy.service.discovery.v3 import ads_pb2_grpc
 
@@ -66,7 +67,7 @@ class Discovery:
         self._pool.shutdown()
 
     def publish(self, translation: Any) -> None:
-        """Sends what has changed, and returns when everybody has taken or refused it."""
+        """Pushes the changes and waits until every client has sent an ACK or NACK."""
         self.translation = translation
         for stream in self.streams:
             stream.idle.clear()
@@ -84,7 +85,7 @@ class Discovery:
             try:
                 for request in requests:
                     stream.inbox.put(request)
-            except Exception as error:  # the client went away, which grpc tells like this
+            except Exception as error:  # grpc raises when the client disconnects
                 stream.end = str(error)
             stream.inbox.put(None)
 
@@ -101,7 +102,7 @@ class Discovery:
 
 
 class _Stream:
-    """What one client knows and wants."""
+    """Subscriptions and known versions of one client."""
 
     def __init__(self, server: Discovery) -> None:
         self.server = server
@@ -111,7 +112,7 @@ class _Stream:
         self.end = ""
         self.unanswered = 0
         self.open: set[str] = set()
-        """What the client has asked about at all."""
+        """Resource types that the client has requested."""
         self.asked: dict[str, set[str]] = {each: set() for each in ORDER}
         self.sent: dict[str, dict[str, str]] = {each: {} for each in ORDER}
 
@@ -139,14 +140,14 @@ class _Stream:
         return self.server.translation.answer(found, name, self.asker)
 
     def note(self, request: Any) -> None:
-        """An answer of the client to something that was sent."""
+        """Records an ACK or NACK."""
         self.unanswered -= 1
         if request.error_detail.message:
             self.server.refused.append(request.error_detail.message)
 
 
 class _DeltaStream(_Stream):
-    """Envoy's way: only changes are sent."""
+    """Delta xDS, as used by Envoy."""
 
     def take(self, request: Any) -> Iterator[Any]:
         if request == "publish":
@@ -206,7 +207,8 @@ class _DeltaStream(_Stream):
                     body = {"type_url": found.type, "value": found.body}
                     changed.append(Resource(name=name, version=found.version, resource=body))
                     for _, other in answer.refers_to if kind == "Cluster" else ():
-                        # Else the cluster waits 15 s for endpoints that Envoy has already.
+                        # Otherwise the cluster warms for 15 s, waiting for endpoints that Envoy
+                        # already has.
                         self.sent["ClusterLoadAssignment"].pop(other, None)
             for name in known.keys() - needed[kind]:
                 gone.append(name)
@@ -222,7 +224,7 @@ class _DeltaStream(_Stream):
 
 
 class _WholeStream(_Stream):
-    """gRPC's way: all that was asked for is sent each time."""
+    """State-of-the-world xDS, as used by gRPC."""
 
     def take(self, request: Any) -> Iterator[Any]:
         if request == "publish":
@@ -265,7 +267,7 @@ _URLS = {
 
 
 class Envoy:
-    """A sidecar's Envoy; `told` is the object `kvstore` in its node's metadata."""
+    """A sidecar Envoy. `told` is the `kvstore` object in its node metadata."""
 
     def __init__(
         self,
@@ -277,9 +279,12 @@ class Envoy:
         listeners: list[dict[str, Any]] | None = None,
         bootstrap: dict[str, Any] | None = None,
     ) -> None:
-        """`discovery` has the port of a server, or `ports` of several; `collector` is where the
-        static cluster `tracing` is. With `listeners` it has these, and follows nobody. An
-        agent's `bootstrap` replaces the usual one, except for the admin address."""
+        """Starts Envoy and waits until it is ready.
+
+        `discovery` provides the xDS server's `port`, or several `ports`. `collector` is the port of
+        the static cluster `tracing`. With `listeners`, Envoy uses those static listeners instead of
+        xDS. An agent's `bootstrap` replaces the default one, except for the admin address.
+        """
         self._admin = directory / "admin"
         self._log = directory / "envoy.log"
         ports = getattr(discovery, "ports", None) or [discovery.port]
@@ -295,7 +300,7 @@ class Envoy:
         # elapsed time / drain time. Tests that keep a connection open need that to be negligible.
         words += ["--drain-time-s", "100000000"]
         with self._log.open("w") as log:
-            # Ends with the tests, also if these are killed.
+            # The launcher terminates Envoy when the test process exits or is killed.
             parent = [sys.executable, launch.__file__, str(int(signal.SIGTERM)), str(os.getpid())]
             self.process = subprocess.Popen(
                 [*parent, envoy(), *words], cwd=directory, stdout=log, stderr=subprocess.STDOUT
@@ -316,14 +321,14 @@ class Envoy:
         self.process.wait()
 
     def ask(self, path: str) -> str:
-        """What a page of its administration says."""
+        """Returns the body of an admin endpoint."""
         url = f"http://{self._admin.read_text().strip()}/{path}"
         with urllib.request.urlopen(url, timeout=5) as answer:
             text: str = answer.read().decode()
             return text
 
     def _is_ready(self) -> bool:
-        assert self.process.poll() is None, f"Envoy has ended:\n{self.log[-4_000:]}"
+        assert self.process.poll() is None, f"Envoy exited:\n{self.log[-4000:]}"
         try:
             return "LIVE" in self.ask("ready")
         except OSError:
@@ -333,7 +338,7 @@ class Envoy:
 def identity(
     directory: Path, service: str, authority: Authority | None = None, namespace: str = "shop"
 ) -> Path:
-    """A folder as an agent keeps it, with files that Envoy follows."""
+    """Creates an identity directory like the agent's, with SDS files that Envoy watches."""
     authority = authority or Authority(directory / "identity")
     issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/{namespace}/sa/{service}"])
     certificate = {
@@ -386,7 +391,7 @@ def _bootstrap(ports: list[int], told: dict[str, Any], node: str, collector: int
 
 
 def _cluster(name: str, places: Sequence[int | str], *, is_http2: bool) -> dict[str, Any]:
-    """`places` are ports on this machine, or socket files in the folder of Envoy."""
+    """Builds a static cluster. `places` are local ports or socket files in Envoy's directory."""
     spoken = "http2_protocol_options" if is_http2 else "http_protocol_options"
     options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
     addresses = [

@@ -1,7 +1,7 @@
-"""A small Consul API on loopback, as another datacenter would have it.
+"""A minimal Consul API on loopback that plays a remote datacenter.
 
-async with fake_consul() as there:
-    there.put("web", there.instance("web-1", "10.2.0.1"))
+async with fake_consul() as remote:
+    remote.put("web", remote.instance("web-1", "10.2.0.1"))
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ("FakeConsul", "fake_consul", "nobody")
 
 
 class FakeConsul:
-    """`health/service/` with blocking queries; any other path answers what stands in `pages`."""
+    """Serves `health/service/` with blocking queries, and other paths from `pages`."""
 
     def __init__(self) -> None:
         self.services: dict[str, list[dict[str, Any]]] = {}
@@ -32,7 +32,7 @@ class FakeConsul:
         self.pages: dict[str, web.Response] = {}
         self.refusal: tuple[int, str] | None = None
         self.delay_s = 0.0
-        """Before every answer."""
+        """Delay before each response."""
         self._news = asyncio.Event()
         self.url = ""
 
@@ -40,13 +40,13 @@ class FakeConsul:
     def instance(
         id_: str, address: str = "10.2.0.1", port: int = 80, *statuses: str, **service: Any
     ) -> dict[str, Any]:
-        """An element of the list; `service`: more fields of its part Service."""
+        """Builds a health entry. `service` holds extra fields of its Service object."""
         checks = [{"Status": each, "CheckID": "c"} for each in statuses or ("passing",)]
         told = {"ID": id_, "Address": address, "Port": port, "Tags": [], **service}
         return {"Node": {"Node": "n2", "Address": "10.2.9.9"}, "Service": told, "Checks": checks}
 
     def put(self, service: str, *instances: dict[str, Any]) -> None:
-        """A service has these instances from now on."""
+        """Replaces the instances of a service."""
         self.index += 1
         self.services[service] = list(instances)
         self.indexes[service] = self.index
@@ -54,7 +54,7 @@ class FakeConsul:
         news.set()
 
     def count(self, service: str) -> int:
-        """How often it was asked for."""
+        """Returns the number of requests for a service."""
         return sum(each.path.endswith(f"/{service}") for each in self.asked)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -83,7 +83,7 @@ class FakeConsul:
 
 @asynccontextmanager
 async def fake_consul(port: int = 0) -> AsyncIterator[FakeConsul]:
-    """Serves until the end of the context."""
+    """Runs a FakeConsul for the duration of the block."""
     fake = FakeConsul()
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", fake.handle)
@@ -100,7 +100,7 @@ async def fake_consul(port: int = 0) -> AsyncIterator[FakeConsul]:
 
 @contextmanager
 def nobody() -> Iterator[str]:
-    """A URL where connections are refused."""
+    """Yields a URL that refuses connections."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{bound.getsockname()[1]}"

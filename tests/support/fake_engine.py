@@ -1,7 +1,7 @@
-"""A Docker engine's API on a Unix socket: containers that are described, and of which none runs.
+"""A fake Docker Engine API on a Unix socket. It reports containers but runs none.
 
-The shapes are those of the engine's API reference: GET /containers/json, /containers/ID/json and
-/events. `stop` and `start` again make an engine that restarts.
+Responses follow the Engine API reference for GET /containers/json, /containers/ID/json and /events.
+Call `stop` and then `start` to simulate an engine restart.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def described(
     stop_signal: str = "",
     network_mode: str = "bridge",
 ) -> dict[str, Any]:
-    """A running container as the engine describes it; `published`: 80/tcp → HOST:PORT."""
+    """Returns the inspect output of a running container. `published` maps 80/tcp to HOST:PORT."""
     ports: dict[str, Any] = dict.fromkeys(exposed)
     for port, place in (published or {}).items():
         host, _, number = place.rpartition(":")
@@ -66,7 +66,7 @@ def described(
 
 
 class FakeEngine:
-    """One engine; its loop runs in a thread of its own."""
+    """A fake engine with its event loop in a separate thread."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
@@ -78,13 +78,13 @@ class FakeEngine:
         self._runner: web.AppRunner | None = None
         self.start()
 
-    # ---- the engine itself -----------------------------------------------------------------
+    # ---- engine lifecycle ----
 
     def start(self) -> None:
         self._do(self._start())
 
     def stop(self) -> None:
-        """Its socket is gone, and who followed the events notices."""
+        """Removes the socket and closes the event streams."""
         self._do(self._stop())
 
     def close(self) -> None:
@@ -112,17 +112,17 @@ class FakeEngine:
             await self._runner.cleanup()
             self._runner = None
 
-    # ---- its containers --------------------------------------------------------------------
+    # ---- containers ----
 
     def run(self, name: str, labels: Mapping[str, str], **options: Any) -> str:
-        """Starts a container; its id."""
+        """Starts a container and returns its ID."""
         container = described(name, labels, **options)
         self.containers[container["Id"]] = container
         self.tell(container["Id"], "start")
         return str(container["Id"])
 
     def change(self, id_: str, change: Callable[[dict[str, Any]], None], action: str) -> None:
-        """Changes the state of a container, and tells of it."""
+        """Changes the state of a container and emits an event."""
         change(self.containers[id_]["State"])
         self.tell(id_, action)
 
@@ -134,7 +134,7 @@ class FakeEngine:
         )
 
     def tell(self, id_: str, action: str, **attributes: str) -> None:
-        """An event of a container."""
+        """Emits a container event."""
         container = self.containers[id_]
         labels = container["Config"]["Labels"]
         event = {

@@ -1,6 +1,6 @@
-"""An API server as far as the agent for Kubernetes talks to it: lists in pages, watches, changes.
+"""A fake API server with what the Kubernetes agent uses: paginated lists, watches and writes.
 
-`tests/compat/test_kubernetes.py` runs the same agent with a real one.
+`tests/compat/test_kubernetes.py` runs the same agent against a real API server.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Object = dict[str, Any]
 
 
 class FakeKubernetes(_Fake):
-    """Objects by kind, namespace and name. Each change has a number, and is told to watches."""
+    """Stores objects by kind, namespace and name, and sends versioned changes to watches."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -32,7 +32,7 @@ class FakeKubernetes(_Fake):
         self.namespaces = {"shop"}
         self.version = 100
         self.oldest = 0
-        """Watches from before this version are refused, as after a compaction."""
+        """Watches from before this version fail, as after a compaction."""
         self._events: list[tuple[int, str, str, Object]] = []
         self._news = asyncio.Condition()
 
@@ -40,18 +40,18 @@ class FakeKubernetes(_Fake):
         router.add_route("*", "/{path:.*}", self._answer)
 
     async def put(self, kind: str, name: str, document: Object, namespace: str = "shop") -> Object:
-        """As `kubectl apply`."""
+        """Creates or replaces an object, like `kubectl apply`."""
         document = copy.deepcopy(document)
         document.setdefault("metadata", {}).update(name=name, namespace=namespace)
         known = (kind, namespace, name) in self.objects
         return await self._happened("MODIFIED" if known else "ADDED", kind, document)
 
     async def delete(self, kind: str, name: str, namespace: str = "shop") -> None:
-        """As `kubectl delete`."""
+        """Deletes an object, like `kubectl delete`."""
         await self._happened("DELETED", kind, self.objects.pop((kind, namespace, name)))
 
     def named(self, kind: str, namespace: str = "shop") -> dict[str, Object]:
-        """All objects of a kind in a namespace."""
+        """Returns all objects of a kind in a namespace."""
         return {
             name: each
             for (k, ns, name), each in self.objects.items()
@@ -59,7 +59,7 @@ class FakeKubernetes(_Fake):
         }
 
     async def forget(self) -> None:
-        """Ends all watches, whose clients have missed too much."""
+        """Terminates all watches with 410 Gone."""
         self.oldest = self.version = self.version + 1
         async with self._news:
             self._news.notify_all()
@@ -110,7 +110,7 @@ class FakeKubernetes(_Fake):
             if k == kind and namespace in ("", ns)
         ]
         first = int(request.query.get("continue", 0))
-        # Smaller pages than were asked for, so that each test has several.
+        # Use smaller pages than requested, so that every test paginates.
         behind = first + min(int(request.query["limit"]), 2)
         metadata = {"resourceVersion": str(self.version)}
         if behind < len(items):
@@ -136,7 +136,7 @@ class FakeKubernetes(_Fake):
 
 
 async def _send(response: web.StreamResponse, event: Object) -> None:
-    # In two pieces, as a network may cut it.
+    # Split the line, as the network might.
     line = json.dumps(event).encode() + b"\n"
     await response.write(line[:30])
     await response.write(line[30:])

@@ -1,7 +1,7 @@
-"""A registry in memory behind a real gRPC port: what the client's tests need of a cluster.
+"""An in-memory registry behind a real gRPC port, for client tests.
 
-Outages, lost registrations and members that are behind can be had at once and at will, which no
-real server offers. What the real one answers is tested with the real one.
+It can simulate outages, lost registrations and lagging members instantly, which a real server
+cannot. The real server's responses are covered by tests that use one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _ROUTABLE = (pb.UP, pb.DEGRADED)
 
 
 class FakeRegistry:
-    """One member; `stop` and `start` again (on the same port) make an outage."""
+    """A fake member. Call `stop` and then `start` to simulate an outage; the port is reused."""
 
     def __init__(self) -> None:
         self.instances: dict[str, Any] = {}
@@ -31,27 +31,27 @@ class FakeRegistry:
         self.cluster_id = 7
         self.no_leader = False
         self.cluster_revision = 0
-        """How far the cluster is, if it may be asked."""
+        """The cluster's revision, or 0 to deny Range requests."""
         self.heartbeats: list[tuple[int, ...]] = []
         self.registered: list[Any] = []
-        """Every registration that came, as it came."""
+        """All registration requests, unmodified."""
         self.acked: dict[str, int] = {}
         self.registering = 0
-        """Registrations that wait, because `busy` is set."""
+        """Number of registrations blocked by `busy`."""
         self.busy = False
         self.fail: dict[str, tuple[grpc.StatusCode, str]] = {}
-        """Method -> the status that it answers with."""
+        """Error status to return, by method name."""
         self.watches_opened: list[Any] = []
         self.kept_deltas = True
-        """A watch with a revision goes on there; else it begins with a snapshot."""
+        """Whether a watch resumes from its revision instead of starting with a snapshot."""
         self.subscribers: set[str] = set()
-        """Who watches with an id: these are waited for."""
+        """IDs of the subscribers whose acknowledgments a deregistration waits for."""
         self._history: list[Any] = []
         self._changed = threading.Condition()
         self._epoch = 0
         self._server: grpc.Server | None = None
         (self.port,) = free_ports(1)
-        """Nobody else gets it during an outage."""
+        """Reserved, so that no other process binds it during an outage."""
         self.start()
 
     @property
@@ -88,13 +88,13 @@ class FakeRegistry:
             self._server = None
 
     def change(self, work: Callable[[], None]) -> None:
-        """Do something to the fields, and wake who watches."""
+        """Runs `work` under the lock and wakes the watchers."""
         with self._changed:
             work()
             self._changed.notify_all()
 
     def put(self, instance: Any, event: str = "updated") -> Any:
-        """Write an instance."""
+        """Stores an instance."""
         with self._changed:
             self.revision += 1
             instance.mod_revision = self.revision
@@ -105,7 +105,7 @@ class FakeRegistry:
         return instance
 
     def remove(self, id: str, event: str = "deregistered") -> Any:
-        """Delete an instance; the one that there was."""
+        """Deletes an instance and returns it."""
         with self._changed:
             last = self.instances.pop(id, None)
             if last is not None:
@@ -138,7 +138,7 @@ class FakeRegistry:
         revision = self.revision if request.serializable else self.cluster_revision
         return rpc_pb2.RangeResponse(header=rpc_pb2.ResponseHeader(revision=revision))
 
-    # The methods.
+    # RPC methods.
 
     def _handler(self, name: str) -> Any:
         method = pb.DESCRIPTOR.services_by_name["Registry"].methods_by_name[name]
@@ -150,7 +150,7 @@ class FakeRegistry:
             if failure is not None:
                 context.abort(*failure)
             if behavior is None:
-                context.abort(grpc.StatusCode.UNIMPLEMENTED, f"the fake has no {name}")
+                context.abort(grpc.StatusCode.UNIMPLEMENTED, f"the fake does not implement {name}")
             return behavior(request, context)
 
         def stream(request: Any, context: Any) -> Iterator[Any]:

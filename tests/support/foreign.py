@@ -1,4 +1,4 @@
-"""Other people's programs: built by their own tools, and run while the leader is killed."""
+"""Builds third-party client applications and runs them while the leader is killed."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ KEPT = ROOT / "build" / "clients"
 
 
 def sources(name: str, directory: Path) -> Path:
-    """A copy of a program's sources: its tools write beside them."""
+    """Copies an application's sources, because its build tools write into the directory."""
     return Path(shutil.copytree(SOURCES / name, directory / name))
 
 
 def build(directory: Path, tool: str, *words: str, **variables: str) -> None:
-    """Runs a package client or a compiler there; its last words are in the error."""
+    """Runs a package manager or compiler. On failure, the error includes its last output."""
     done = subprocess.run(
         [require(tool), *words],
         cwd=directory,
@@ -43,7 +43,7 @@ def build(directory: Path, tool: str, *words: str, **variables: str) -> None:
 
 
 def install(package: str) -> None:
-    """A package of Debian's, where that is possible."""
+    """Installs a Debian package, or skips the test if that is not possible."""
     if os.geteuid() or not shutil.which("apt-get"):
         pytest.skip(f"{package} is not installed")
     command = ("apt-get", "install", "-y", "-q", "--no-install-recommends", package)
@@ -51,14 +51,14 @@ def install(package: str) -> None:
 
 
 def build_go(name: str, directory: Path) -> str:
-    """The program whose main package lies in that directory of SOURCES."""
+    """Builds the Go main package in the named subdirectory of SOURCES and returns the binary."""
     place = sources(name, directory)
     build(place, "go", "build", "-o", "program", ".", GOFLAGS="-mod=mod")
     return str(place / "program")
 
 
 def kept(name: str, make: Callable[[Path], None]) -> Path:
-    """The directory of a program that is built once; again only when its sources change."""
+    """Returns a cached build directory, rebuilding it when the sources change."""
     place, digest = KEPT / name, hashlib.sha256()
     for path in sorted((SOURCES / name).rglob("*")):
         if path.is_file():
@@ -72,7 +72,7 @@ def kept(name: str, make: Callable[[Path], None]) -> Path:
 
 
 def kept_go(name: str, package: str = ".") -> str:
-    """As `build_go`, but kept; `package` may be one that the sources only require."""
+    """Like `build_go`, but cached. `package` may be a dependency of the sources."""
 
     def make(place: Path) -> None:
         build(place, "go", "build", "-o", "program", package, GOFLAGS="-mod=mod")
@@ -81,7 +81,7 @@ def kept_go(name: str, package: str = ".") -> str:
 
 
 def libraries(name: str, *packages: str) -> Path:
-    """A directory with Python packages of other people's, made once and kept beside the builds."""
+    """Returns a cached directory with the given third-party Python packages installed."""
     directory = KEPT / name
     mark = directory / ".installed"
     wanted = "\n".join(packages)
@@ -100,7 +100,7 @@ def libraries(name: str, *packages: str) -> Path:
 
 @contextmanager
 def started(command: Sequence[str], log: Path, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """A program that runs until the end of the block, and what it says in a file."""
+    """Runs a process for the duration of the block, with its output in a file."""
     with (
         log.open("w") as out,
         subprocess.Popen(
@@ -118,13 +118,13 @@ def started(command: Sequence[str], log: Path, **variables: str) -> Iterator[sub
 
 
 def leads(server: Server) -> bool:
-    """Its metrics say so, which need neither a user nor a certificate."""
+    """Returns whether the member leads, using its metrics, which need no credentials."""
     with urllib.request.urlopen(f"{server.http}/metrics", timeout=5) as page:
         return b"\netcd_server_is_leader 1" in page.read()
 
 
 def leader_of(cluster: Cluster) -> Server:
-    """Who leads, once somebody does."""
+    """Waits for a leader and returns it."""
     found: list[Server] = []
 
     def is_found() -> bool:
@@ -136,7 +136,7 @@ def leader_of(cluster: Cluster) -> Server:
 
 
 def kill_the_leader(cluster: Cluster) -> None:
-    """And starts it again."""
+    """Kills and restarts the leader."""
     leader = leader_of(cluster)
     leader.kill()
     leader.start()
@@ -149,9 +149,9 @@ def run(
     timeout_s: float = 180.0,
     **variables: str,
 ) -> str:
-    """What a program says that works on the cluster; the leader is killed when it asks for that.
+    """Runs a client application and returns its output, killing the leader when it requests that.
 
-    It is told where the members answer etcd's clients, or `address`.
+    The last argument is `address`, or by default the cluster's client endpoints.
     """
     said = ""
     with subprocess.Popen(

@@ -1,4 +1,4 @@
-"""One address for several members, for clients that know only one: haproxy stands in front."""
+"""HAProxy in front of several members, for clients that accept only one address."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ listen members
 
 
 def leader_first(cluster: Cluster) -> list[str]:
-    """The members' names. Whoever begins with the first loses its own when the leader is killed."""
+    """Returns the member names, leader first, so that killing the leader forces a failover."""
     leader = leader_of(cluster).name
     return sorted((each.name for each in cluster.servers), key=lambda name: name != leader)
 
 
 @contextmanager
 def front(directory: Path, *addresses: str) -> Iterator[str]:
-    """Leads every connection to the first of these that lives."""
+    """Runs a proxy that forwards each connection to the first healthy address."""
     (port,) = free_ports(1)
     servers = [f"    server m{number} {each}\n" for number, each in enumerate(addresses)]
     settings = directory / "front.cfg"

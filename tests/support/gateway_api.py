@@ -1,4 +1,4 @@
-"""Short forms of the Gateway API's documents, and a gateway that serves them."""
+"""Builders for Gateway API resources, and a gateway that serves them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def route(name: str, *rules: Any, kind: str = "HTTPRoute", **more: Any) -> dict[
 
 
 def rule(to: Any, *matches: dict[str, Any], **more: Any) -> dict[str, Any]:
-    """`to` is a service, or several with their weights."""
+    """Builds a route rule. `to` is a service name or a mapping of service names to weights."""
     weights = {to: 1} if isinstance(to, str) else to
     refs = [{"name": name, "port": 8080, "weight": each} for name, each in weights.items()]
     return ({"matches": list(matches)} if matches else {}) | {"backendRefs": refs, **more}
@@ -74,7 +74,7 @@ def query(**values: str) -> dict[str, Any]:
 
 
 class Front:
-    """A gateway before four programs. `away` is in another namespace."""
+    """A gateway in front of four applications. `away` is in another namespace."""
 
     def __init__(self, directory: Path) -> None:
         self.programs = {name: Program(name) for name in NAMES}
@@ -83,7 +83,7 @@ class Front:
         issued = self.authority.issue(hosts=["a.example.com"])
         self.secure = Program("secure", issued)
         (self.https_port,) = free_ports(1)
-        """Where the gateway decrypts. Documents call it 443."""
+        """The port that terminates TLS, which resources refer to as 443."""
         files = {"certificate": str(issued.cert), "key": str(issued.key)}
         ports = {name: each.server_port for name, each in self.programs.items()}
         ports |= {name: each.port for name, each in self.shops.items()}
@@ -114,5 +114,5 @@ class Front:
 
 
 def outcome(answer: Answer) -> str | int:
-    """Returns the program that answered. If there is none, it is the status."""
+    """Returns the name of the application that responded, or the status if it is not 200."""
     return answer.program if answer.status == 200 else answer.status

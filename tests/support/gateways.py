@@ -1,4 +1,4 @@
-"""A real Envoy as a gateway: what it is told, who answers for its keys, and programs behind it."""
+"""A real Envoy as a gateway, with its node metadata, an API key authorizer and backends."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ ZONE = "kvstore.local"
 
 
 def told(*listen: str | Mapping[str, str], **more: Any) -> dict[str, Any]:
-    """The object `kvstore` of a gateway that listens there."""
+    """Returns the `kvstore` node metadata of a gateway with these listen addresses."""
     places = [{"at": each} if isinstance(each, str) else dict(each) for each in listen]
     return {"gateway": {"listen": places, "zone": ZONE, **more}}
 
 
 class KeyDesk:
-    """Says whether keys are good: `good` is, for every service but `secrets`."""
+    """Fake authorizer that accepts the API key `good` for every service except `secrets`."""
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
@@ -62,7 +62,7 @@ class KeyDesk:
 
 
 class Gateway:
-    """One Envoy in front of some programs, each of which is a service in `shop`."""
+    """An Envoy in front of applications, each of which is a service in namespace `shop`."""
 
     def __init__(
         self,
@@ -72,8 +72,11 @@ class Gateway:
         collector: int = 0,
         **more: Any,
     ) -> None:
-        """`ports`: of programs on this machine by their service, or its instances; `collector`: the
-        port of one that takes spans; `more`: fields of the node's object `gateway`."""
+        """Starts the gateway.
+
+        `ports` maps each service to a local port or to its instances. `collector` is the port of a
+        trace collector. `more` holds extra fields of the node's `gateway` object.
+        """
         self.keys = KeyDesk()
         self.services = services(
             *(
@@ -105,7 +108,7 @@ class Gateway:
     def ask(
         self, host: str, path: str = "/", method: str = "GET", port: int = 0, **headers: str
     ) -> Answer:
-        """One request; a host without dots is a fixed name. `x_user` is the header `x-user`."""
+        """Sends a request. A host without dots means `HOST.lb.ZONE`; `x_user` sets `x-user`."""
         host = host if "." in host else f"{host}.lb.{ZONE}"
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         at = ("127.0.0.1", port or self.port)

@@ -1,7 +1,7 @@
-"""gRPC programs for tests: servers, and a caller without a proxy, which is a process of its own.
+"""gRPC servers for tests, and a proxyless client that runs in a subprocess.
 
-The caller reads lines of JSON, `{"target": …, "times": …, "metadata": {…}}`, calls the target so
-often, and writes what came back: the servers' names, or the names of statuses.
+The client reads JSON lines of the form `{"target": …, "times": …, "metadata": {…}}`, calls the
+target that many times, and prints the server names or status code names it got.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ METHOD = "/tests.Shop/Buy"
 
 
 class Shop(grpc.GenericRpcHandler):
-    """Answers with its name, unless it is told to fail or to wait."""
+    """A gRPC server that responds with its name and can be made to fail or delay."""
 
     def __init__(self, name: str, guarded_port: int = 0) -> None:
-        """With a port, the mesh decides who may call; needs a bootstrap in the environment."""
+        """With `guarded_port`, enforces the mesh's policies, which requires an xDS bootstrap."""
         self.name = name
         self.fails = 0
-        """So many of the next calls."""
+        """Number of upcoming calls that fail."""
         self.wait_s = 0.0
         self._pool = ThreadPoolExecutor(4)
         self._server = grpc.server(self._pool, xds=bool(guarded_port))
@@ -64,14 +64,14 @@ class Shop(grpc.GenericRpcHandler):
 
 
 def buy(address: str) -> str:
-    """A call without any proxy of gRPC's own."""
+    """Calls the address directly, without xDS."""
     with grpc.insecure_channel(address) as channel:
         name: bytes = channel.unary_unary(METHOD)(b"", timeout=10)
         return name.decode()
 
 
 class Caller:
-    """Starts the caller, and speaks with it. Who has an identity encrypts if it is asked to."""
+    """Controls the client subprocess. With an identity, it uses mutual TLS when configured to."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Caller:
         timeout_s: float = 10,
         **metadata: str,
     ) -> list[str]:
-        """What came back, in order."""
+        """Returns the results of the calls, in order."""
         named = {name.replace("_", "-"): value for name, value in metadata.items()}
         found: list[str] = self._tell(
             {
@@ -118,7 +118,7 @@ class Caller:
         return found
 
     def serve(self, port: int) -> None:
-        """Lets it listen, too, and ask who may call it."""
+        """Starts an xDS-enabled server in the subprocess."""
         assert self._tell({"serve": port}) == port
 
     def _tell(self, told: dict[str, Any]) -> Any:
@@ -143,7 +143,7 @@ def main() -> None:
 def _call(channels: dict[str, Any], told: dict[str, Any]) -> list[str]:
     target = told["target"]
     if target not in channels:
-        # Encrypted if the mesh says so; what is told for the other case stands in an odd place.
+        # Use TLS if xDS configures it. The plaintext fallback is only in `grpc.experimental`.
         plain = grpc.experimental.insecure_channel_credentials()
         secure = grpc.xds_channel_credentials(plain)
         channels[target] = grpc.secure_channel(f"xds:///{target}", secure)
@@ -162,7 +162,7 @@ _kept: list[Any] = []
 
 
 def _serve(port: int) -> int:
-    """The port; it is -1 before gRPC has its listener, so that nobody looks at what it returns."""
+    """Starts a server and returns `port`. gRPC itself reports -1 until it has its listener."""
     shop = Shop("guarded", port)
     _kept.append(shop)
     return port

@@ -1,4 +1,4 @@
-"""A connection of the HTTP/2 server whose socket is the test; what must hold is asserted inside."""
+"""Test harness that acts as the socket of an HTTP/2 server connection and checks invariants."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAX_MESSAGE = 2000
 
 
 class World:
-    """A connection whose socket is the test."""
+    """A server connection that the test feeds directly."""
 
     def __init__(self, methods: Methods | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -50,7 +50,7 @@ class World:
         assert 0 <= connection.held_bytes <= limits.HELD_BYTES + frames.MAX_FRAME
 
     async def end(self) -> None:
-        """The socket closes: nothing may be left of any call."""
+        """Closes the connection and asserts that no call leaks state."""
         connection = self.connection
         connection.lost()
         for _ in range(5):

@@ -1,4 +1,4 @@
-"""A small issuer of tokens: it says where its keys are, and signs with them."""
+"""A minimal JWT issuer with OpenID discovery and a JWKS endpoint."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ __all__ = ("Issuer",)
 
 
 class Issuer(ThreadingHTTPServer):
-    """Listens on loopback."""
+    """A token issuer on loopback."""
 
     daemon_threads = True
 
     def __init__(self, port: int = 0, issued: Issued | None = None, path: str = "") -> None:
-        """With a certificate it speaks HTTPS. `path` ends its name."""
+        """Serves HTTPS if given a certificate. `path` is appended to the issuer name."""
         super().__init__(("127.0.0.1", port), _Handler)
         if issued:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -33,16 +33,16 @@ class Issuer(ThreadingHTTPServer):
         self.origin = f"{'https' if issued else 'http'}://127.0.0.1:{self.server_port}"
         self.name = self.origin + path
         self.requests: list[str] = []
-        """The paths that were asked for, in their order."""
+        """Requested paths, in order."""
         self.answers: dict[str, tuple[int, bytes]] = {}
-        """Other answers than usual, by their paths."""
+        """Response overrides by path."""
         self.told: dict[str, Any] = {"issuer": self.name, "jwks_uri": f"{self.origin}/keys"}
-        """Its configuration."""
+        """The OpenID configuration."""
         self.renew("one")
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def renew(self, kid: str) -> None:
-        """Has a new key take the place of the last one."""
+        """Replaces the signing key."""
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._kid = kid
         public = ECAlgorithm.to_jwk(self._key.public_key(), as_dict=True)
@@ -53,11 +53,11 @@ class Issuer(ThreadingHTTPServer):
         return jwt.encode(told, self._key, "ES256", headers={"kid": self._kid})
 
     def bearer(self, subject: str = "alice", **claims: Any) -> dict[str, str]:
-        """The headers of a request with a new token."""
+        """Returns request headers with a new token."""
         return {"authorization": f"Bearer {self.token(subject, **claims)}"}
 
     def handle_error(self, *_: Any) -> None:
-        """Callers that hang up belong to the tests."""
+        """Ignores client disconnects, which tests cause on purpose."""
 
     def stop(self) -> None:
         self.shutdown()
@@ -85,4 +85,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: Any) -> None:
-        """Nobody reads it."""
+        """Suppresses the request log."""

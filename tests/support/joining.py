@@ -1,4 +1,4 @@
-"""Members that join a running cluster."""
+"""Adds members to a running cluster."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ __all__ = ("add_learner", "change_members", "member_call")
 
 
 def member_call(server: Server, method: str, **fields: object) -> object:
-    """Like `change_members`, at a server of the test."""
+    """Calls `change_members` on a test server."""
     return change_members(server.endpoint, method, **fields)
 
 
 def change_members(endpoint: str, method: str, **fields: object) -> object:
-    """A membership change, asked again while the cluster says that it is not ready for it."""
+    """Sends a membership change, retrying while the cluster is not ready for it."""
     request = getattr(rpc_pb2, f"{method}Request")(**fields)
     for _ in range(100):
         with Rpc(endpoint, timeout_s=10) as rpc:
@@ -32,11 +32,11 @@ def change_members(endpoint: str, method: str, **fields: object) -> object:
                 if "unhealthy cluster" not in text and "in sync with leader" not in text:
                     raise
         time.sleep(0.2)
-    raise AssertionError(f"{method} was refused for 20 s")
+    raise AssertionError(f"{method} was rejected for 20 s")
 
 
 def add_learner(cluster: Cluster, *flags: str) -> Server:
-    """Adds one, which is ready when this returns."""
+    """Adds a learner and waits until it is ready."""
     first = cluster.servers[0]
     client, peer, http = free_ports(3)
     url = f"http://127.0.0.1:{peer}"
@@ -55,5 +55,5 @@ def add_learner(cluster: Cluster, *flags: str) -> Server:
     )
     cluster.servers.append(learner)
     learner.start(wait=False)
-    until(lambda: READY_LINE in learner.log(), "it says that it is ready")
+    until(lambda: READY_LINE in learner.log(), "the learner is ready")
     return learner

@@ -1,8 +1,8 @@
-"""Clients and watchers of a cluster of processes that record what they ask and are answered.
+"""Clients and watchers that record their operations against a multi-process cluster.
 
-Several clients put, get, delete and compare-and-set over a few keys, one request at a time each,
-at any member that answers; what a client that gave up did may happen later, so it goes on under
-another number. Watchers follow all keys or one, and resume where they were cut off.
+Each client runs one put, get, delete or compare-and-set at a time on a few keys, using any
+responsive member. A request that timed out may still take effect later, so the client continues
+under a new ID. Watchers cover all keys or a subset and resume after a disconnect.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ __all__ = ("Load", "replayed")
 
 KEYS = tuple(b"k%d" % number for number in range(8))
 PAUSE_S = 0.02 if os.environ.get(QUIET) else 0.1
-"""Between two requests of a client: a history stays short enough for the search, and beside other
-tests the members have time for theirs."""
+"""Delay between a client's requests. It keeps the history short enough to check and leaves the
+members enough CPU while other tests run."""
 RETRY_S = 0.1
-"""Before another member is asked."""
+"""Delay before trying another member."""
 TIMEOUT_S = 1.5
 
 
 class Load:
-    """All traffic of one cluster, over as many rounds as it lives."""
+    """All traffic of one cluster, across all its rounds."""
 
     def __init__(self, endpoints: Sequence[str], *, seed: int, clients: int = 6) -> None:
         self.history: list[Operation] = []
@@ -66,7 +66,7 @@ class Load:
 
     @contextmanager
     def running(self) -> Iterator[Load]:
-        """Traffic as long as this lasts; every request has its outcome when it ends."""
+        """Generates traffic during the block. On exit, every request has an outcome."""
         self._stopping.clear()
         self._rounds += 1
         threads = [
@@ -87,7 +87,7 @@ class Load:
                 thread.join()
 
     def wait_acknowledged(self, more: int, timeout_s: float) -> bool:
-        """Whether that many more requests succeeded in time."""
+        """Returns whether `more` further requests succeed within the timeout."""
         goal, deadline = self.acknowledged + more, time.monotonic() + timeout_s
         while self.acknowledged < goal:
             if time.monotonic() > deadline:
@@ -96,7 +96,7 @@ class Load:
         return True
 
     def number(self) -> int:
-        """A client that nobody has been yet."""
+        """Returns an unused client ID."""
         with self._lock:
             return next(self._numbers)
 
@@ -122,7 +122,7 @@ class Load:
             caller.close()
 
     def ask(self, caller: Rpc, client: int, request: Request) -> Operation:
-        """Sends one request and records how it went."""
+        """Sends one request and records its outcome."""
         method, message = _encoded(request)
         op = Operation(client, time.monotonic_ns(), request)
         try:
@@ -130,7 +130,7 @@ class Load:
         except grpc.RpcError as error:
             op.error = error.details() or ""
             known = errors.lookup(error.code().value[0], op.error)
-            # The server's own promise that it has had no effect: the checkers hold it to that.
+            # The server guarantees that the request had no effect, and the checkers verify that.
             promised = known is not None and known.outcome_known
             if promised or op.error.startswith("failed to connect"):
                 op.outcome, op.ret = Outcome.REFUSED, time.monotonic_ns()
@@ -159,7 +159,7 @@ class Load:
 
 
 def watch(endpoint: str, record: WatchRecord, enough: Callable[[], bool]) -> None:
-    """Follows one watch on one member until it is cut off, or enough."""
+    """Records a watch on one member until it disconnects or `enough` returns true."""
     request = rpc_pb2.WatchCreateRequest(
         key=record.key,
         range_end=record.end or b"",
@@ -201,7 +201,7 @@ def _cancel_when(enough: Callable[[], bool], stream: Any) -> None:
 
 
 def replayed(endpoint: str, revision: int) -> list[tuple[int, tuple[Event, ...]]]:
-    """The event log of the store up to a revision, as a watch from the beginning replays it."""
+    """Returns the store's events up to `revision` by watching from the first revision."""
     record = WatchRecord(0, b"\0", TO_THE_END, 1)
     deadline = time.monotonic() + within_s(20)
 
@@ -217,11 +217,11 @@ def replayed(endpoint: str, revision: int) -> list[tuple[int, tuple[Event, ...]]
     return [(at, tuple(log[at])) for at in sorted(log)]
 
 
-# ---- requests and answers -------------------------------------------------------------------
+# ---- requests and responses ----
 
 
 def _drawn(chance: random.Random, value: bytes, seen: dict[bytes, int]) -> Request:
-    """The next request; `seen` are the revisions of keys that the client read."""
+    """Returns a random request. `seen` holds the key revisions that the client has read."""
     key = chance.choice(KEYS)
     draw = chance.random()
     if draw < 0.35:

@@ -1,4 +1,4 @@
-"""A member in a thread of this process, and commands against it: no other process is started."""
+"""Runs a member in a thread and CLI commands against it, without any subprocess."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ("MemberThread", "member_thread")
 
 
 class MemberThread:
-    """One member with its registry."""
+    """A member and its registry."""
 
     def __init__(self, thread: LoopThread, made: Any, api: Api, address: str) -> None:
         self.thread = thread
@@ -33,7 +33,7 @@ class MemberThread:
         self.address = address
 
     def register(self, id_: str, version: str = "", *, identity: bool = False) -> None:
-        """An instance that stays for long; its service is what its id begins with."""
+        """Registers an instance with a long TTL. The service name is the prefix of the ID."""
         service, _, number = id_.rpartition("-")
         metadata = dict((TLS_MODE,)) if identity else {}
         if service == "gateway":
@@ -44,7 +44,7 @@ class MemberThread:
         self.thread.run(register(self.registry.node, wanted))
 
     def connect(self, called: str, *proxies: Proxy) -> None:
-        """As if these were connected to the member, and called a service."""
+        """Simulates proxies that are connected to the member and call the given service."""
 
         def here(service: ServiceName | None) -> Sequence[Proxy]:
             return proxies if service is None or service.service == called else ()
@@ -53,14 +53,14 @@ class MemberThread:
         self.api.mesh.proxies.here = here
 
     def type(self, command: str, given: str = "") -> Result:
-        """A command without `kvstore`, as it would end."""
+        """Runs a CLI command, given without the leading `kvstore`, and returns its result."""
         arguments = [f"--endpoints={self.address}", "--command-timeout=30s", *shlex.split(command)]
         return CliRunner().invoke(cli, arguments, input=given, prog_name="kvstore")
 
 
 @contextmanager
 def member_thread(directory: Path, **settings: Any) -> Iterator[MemberThread]:
-    """Starts it, and ends all of it. `settings`: of its `NodeConfig`."""
+    """Runs a member for the duration of the block. `settings` are passed to `NodeConfig`."""
     thread = LoopThread()
     context = world(directory, "a", **settings)
     made = thread.run(context.__aenter__())

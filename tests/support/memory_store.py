@@ -1,9 +1,9 @@
-"""The store in memory: for the simulator and for tests; same behaviour, no file.
+"""In-memory store for the simulator and tests, with the same behavior as the real one.
 
-Each table is a sorted sequence cut into blocks. A committed block is never changed again: a
-write transaction copies the list of blocks when it first touches a table, and a block when it
-first touches that, so a read transaction is nothing but a reference to the tables of its time.
-Everything is deterministic; there is no hashing of keys and no clock.
+Each table is a sorted sequence split into blocks. Committed blocks are immutable: a write
+transaction copies the block list when it first modifies a table, and a block when it first modifies
+that block. A read transaction is therefore just a reference to the tables at its start. The store
+is deterministic: it uses neither key hashing nor a clock.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ __all__ = ("MemoryReadTxn", "MemoryStore", "MemoryWriteTxn")
 
 _BLOCK_RECORDS_MAX: Final = 256
 _IMAGE_RECORDS: Final = 1024
-"""Records per piece of an image."""
+"""Records per image chunk."""
 _RECORD_OVERHEAD_BYTES: Final = 16
-"""What a record is taken to cost beyond its key and value, as in a page of the real store."""
+"""Assumed per-record overhead, modeled on the real store's pages."""
 
 
 class _Block:
-    """A run of records; changed only by the write transaction that made it."""
+    """A run of records, modified only by the write transaction that created it."""
 
     __slots__ = ("keys", "values")
 
@@ -47,7 +47,7 @@ class _Block:
 
 
 class _Table:
-    """A sorted sequence of records; `firsts` are the blocks' first keys."""
+    """A sorted sequence of records. `firsts` holds the first key of each block."""
 
     __slots__ = ("blocks", "count", "firsts", "size_bytes")
 
@@ -58,7 +58,7 @@ class _Table:
         self.size_bytes = 0
 
     def copy(self) -> _Table:
-        """Shares all blocks."""
+        """Returns a copy that shares all blocks."""
         table = _Table()
         table.blocks = self.blocks.copy()
         table.firsts = self.firsts.copy()
@@ -67,7 +67,8 @@ class _Table:
         return table
 
     def find(self, key: bytes) -> tuple[int, int]:
-        """(block, position) of the first record with a key >= `key`, perhaps one past a block."""
+        """Returns (block, position) of the first key >= `key`; the position may be past the
+        block."""
         number = max(bisect_right(self.firsts, key) - 1, 0)
         if not self.blocks:
             return 0, 0
@@ -120,7 +121,7 @@ class MemoryReadTxn:
         self._open = False
 
     def _table(self, name: str) -> _Table:
-        assert self._open, "the transaction has ended"
+        assert self._open, "the transaction is closed"
         return self._tables[name]
 
 
@@ -181,7 +182,7 @@ class MemoryWriteTxn(MemoryReadTxn):
             self.delete(table, key)
 
     def commit(self) -> None:
-        assert self._open, "the transaction has ended"
+        assert self._open, "the transaction is closed"
         store_point("store.before_commit", "<memory>")
         self._open = False
         self._store.commit(self._tables)
@@ -228,7 +229,7 @@ class MemoryStore:
     """An ordered store without a file (see `store.Store`)."""
 
     def __init__(self, tables: Sequence[TableSpec], *, capacity_bytes: int | None = None) -> None:
-        """`capacity_bytes`: a commit that would go beyond it fails with StoreFull."""
+        """A commit that would exceed `capacity_bytes` fails with StoreFull."""
         self._specs = {spec.name: spec for spec in tables}
         self._tables = {spec.name: _Table() for spec in tables}
         self._capacity_bytes = capacity_bytes
@@ -237,7 +238,7 @@ class MemoryStore:
 
     @classmethod
     def from_image(cls, tables: Sequence[TableSpec], pieces: Iterable[bytes]) -> MemoryStore:
-        """The store that `copy_into` wrote; raises StoreCorrupt if it is not one."""
+        """Loads an image written by `copy_into`. Raises StoreCorrupt if it is invalid."""
         store = cls(tables)
         txn = store.write()
         unpacker = msgpack.Unpacker(use_list=False)
@@ -250,15 +251,15 @@ class MemoryStore:
                     txn.put_many(table, records)
                     read_bytes = unpacker.tell()
         except (ValueError, TypeError, KeyError) as error:
-            raise StoreCorrupt("<image>", "a piece of the image", str(error)) from error
+            raise StoreCorrupt("<image>", "an image chunk", str(error)) from error
         if read_bytes != size_bytes:
-            raise StoreCorrupt("<image>", "its end", "the last piece is cut off")
+            raise StoreCorrupt("<image>", "its end", "the last chunk is truncated")
         txn.commit()
         return store
 
     @property
     def engine(self) -> EngineInfo:
-        """Which engine this is."""
+        """The storage engine's name and version."""
         return EngineInfo("memory", "1", 0)
 
     def read(self) -> MemoryReadTxn:
@@ -278,7 +279,7 @@ class MemoryStore:
         return self.size_bytes()
 
     def check_written(self) -> None:
-        """Memory refuses nothing."""
+        """Does nothing, because writes to memory cannot fail."""
 
     def sync(self) -> None:
         self._check_open()
@@ -322,7 +323,7 @@ class MemoryStore:
         self._closed = True
 
     def check_key(self, table: str, key: bytes) -> None:
-        """ValueError for a key that the table does not take."""
+        """Raises ValueError if the table does not accept the key."""
         if not key:
             raise ValueError(f"empty key for table {table}")
         if len(key) > KEY_BYTES_MAX and not self._specs[table].long_keys:
@@ -332,7 +333,7 @@ class MemoryStore:
             )
 
     def commit(self, tables: dict[str, _Table]) -> None:
-        """Takes a write transaction's tables as the new state."""
+        """Installs a write transaction's tables as the new state."""
         self._writing = False
         if self._capacity_bytes is not None:
             size_bytes = sum(table.size_bytes for table in tables.values())
@@ -341,7 +342,7 @@ class MemoryStore:
         self._tables = tables
 
     def write_ended(self) -> None:
-        """A write transaction was aborted."""
+        """Records that the write transaction was aborted."""
         self._writing = False
 
     def _check_open(self) -> None:

@@ -1,8 +1,8 @@
-"""The faults of a round on a cluster of processes: kills, pauses, cuts, bad links, full disks.
+"""Faults for a multi-process cluster: kills, pauses, partitions, bad links and full disks.
 
-Each fault is a function of the field. It does its damage, waits as long as that lasts, and takes
-it back; members that it left dead are started afterwards by whoever runs the round. What really
-happened is counted (`Field.fired`, and `PeerProxy.fired` for what only bytes can show).
+A fault is a function that takes the cluster, injects the failure, waits, and reverts it. The
+round's runner restarts members that are still down afterward. Injected faults are counted in
+`Field.fired`, and byte-level ones in `PeerProxy.fired`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Fault = Callable[[Field], None]
 
 
 def kill(field: Field, victims: Sequence[Server]) -> None:
-    """All at once; the files that they leave are looked over."""
+    """Kills the members simultaneously and checks their data directories."""
     for server in victims:
         server.signal(signal.SIGKILL)
     for server in victims:
@@ -51,7 +51,7 @@ def kill_follower(field: Field) -> None:
 
 
 def kill_majority(field: Field) -> None:
-    """The leader and as many others that the rest cannot go on."""
+    """Kills the leader and enough other members to lose quorum."""
     kill(field, field.by_rank()[: field.size // 2 + 1])
     time.sleep(field.chance.uniform(0.0, 1.0))
 
@@ -61,7 +61,7 @@ def kill_all(field: Field) -> None:
 
 
 def restart_storm(field: Field) -> None:
-    """Members die and come back faster than the cluster settles."""
+    """Kills and restarts members faster than the cluster can stabilize."""
     for server in [*field.shuffled(), *field.shuffled()][: field.size + 2]:
         if server.running:
             kill(field, [server])
@@ -71,14 +71,14 @@ def restart_storm(field: Field) -> None:
 
 
 def kill_leader_until_a_snapshot_is_needed(field: Field) -> None:
-    """It stays away until the others have forgotten the entries that it misses."""
+    """Keeps the leader down until the others have compacted the entries it is missing."""
     leader = field.leader()
     kill(field, [leader])
     wait_for_entries(field, 150)
 
 
 def wait_for_entries(field: Field, count: int) -> None:
-    """Until the cluster has applied so many more entries."""
+    """Waits until the cluster has applied `count` more entries."""
     with Rpc(field.leader().endpoint) as rpc:
         goal = rpc.status().raftAppliedIndex + count
         until(lambda: rpc.status().raftAppliedIndex >= goal, f"{count} more entries", 30)
@@ -99,7 +99,7 @@ KILLS: dict[str, Fault] = {
 
 @contextmanager
 def stopped(field: Field, servers: Sequence[Server]) -> Iterator[None]:
-    """These do not run; whatever reaches their sockets waits there."""
+    """Suspends the members during the block. Incoming data queues in their sockets."""
     try:
         for server in servers:
             server.signal(signal.SIGSTOP)
@@ -111,7 +111,7 @@ def stopped(field: Field, servers: Sequence[Server]) -> Iterator[None]:
 
 
 def pause_leader(field: Field) -> None:
-    """Until others have elected another; its readers wait, and are answered when it wakes."""
+    """Suspends the leader until a new one is elected. Its pending reads complete on resume."""
     leader = field.leader()
     with stopped(field, [leader]):
         until(lambda: field.leader() is not leader, "no other leader", 20)
@@ -119,7 +119,7 @@ def pause_leader(field: Field) -> None:
 
 
 def pause_leader_shortly(field: Field) -> None:
-    """About as long as an election takes: it may wake as the leader, or just not any more."""
+    """Suspends the leader for about an election timeout, so it may or may not keep leadership."""
     for _ in range(3):
         with stopped(field, [field.leader()]):
             time.sleep(field.chance.uniform(0.5, 2.2))
@@ -133,7 +133,7 @@ def pause_follower(field: Field) -> None:
 
 @contextmanager
 def undisturbed(field: Field) -> Iterator[None]:
-    """What happens to one follower must not cost the others their leader."""
+    """Asserts that the leader and term do not change during the block."""
     with Rpc(field.leader().endpoint) as rpc:
         before = rpc.status()
         yield
@@ -153,7 +153,7 @@ def pause_all(field: Field) -> None:
 
 PAUSES: dict[str, Fault] = {
     "pause leader": pause_leader,
-    "pause leader shortly, again and again": pause_leader_shortly,
+    "pause leader briefly, repeatedly": pause_leader_shortly,
     "pause majority": pause_majority,
     "pause follower": pause_follower,
     "pause all": pause_all,
@@ -164,13 +164,13 @@ PAUSES: dict[str, Fault] = {
 
 
 def cut(field: Field, source: str, target: str, how: Cut) -> None:
-    """From now on `target` hears nothing of what `source` sends of its own accord."""
+    """Blocks the connections that `source` opens to `target`."""
     field.proxy.set(source, target, Rules(cut=how))
     field.fired["link cut"] += 1
 
 
 def cut_between(field: Field, some: Sequence[Server], others: Sequence[Server], how: Cut) -> None:
-    """Both ways between each of some and each of others."""
+    """Blocks both directions between every member of `some` and every member of `others`."""
     for one in some:
         for other in others:
             cut(field, one.name, other.name, how)
@@ -186,12 +186,12 @@ def halves(field: Field, minority: Sequence[Server], how: Cut) -> None:
 
 
 def stay(field: Field) -> None:
-    """Long enough for a leader without followers to notice, and for a new one."""
+    """Waits long enough for an isolated leader to step down and a new one to be elected."""
     time.sleep(field.chance.uniform(2.5, 5.0))
 
 
 def minority_with_leader(field: Field) -> None:
-    """Swallowed: both sides believe for a while that the others are only slow."""
+    """Drops traffic silently, so that each side at first considers the other merely slow."""
     count = max(1, (field.size - 1) // 2)
     halves(field, field.by_rank()[:count], Cut.SWALLOW)
 
@@ -201,12 +201,12 @@ def minority_without_leader(field: Field) -> None:
 
 
 def late_messages(field: Field) -> None:
-    """A leader behind a wall; what was said meanwhile arrives when the wall is gone."""
+    """Isolates the leader and delivers the held messages when the partition heals."""
     halves(field, [field.leader()], Cut.HOLD)
 
 
 def mute_leader(field: Field) -> None:
-    """One way: the leader hears the others, who do not hear it."""
+    """Drops the leader's outgoing messages; it still receives those of the others."""
     leader = field.leader()
     with field.proxy.hurting():
         for other in field.servers:
@@ -217,7 +217,7 @@ def mute_leader(field: Field) -> None:
 
 
 def deaf_leader(field: Field) -> None:
-    """One way: the leader's word arrives, and no acknowledgement comes back."""
+    """Drops the leader's incoming messages, so that it receives no acknowledgments."""
     leader = field.leader()
     with field.proxy.hurting():
         for other in field.servers:
@@ -229,7 +229,7 @@ def deaf_leader(field: Field) -> None:
 
 
 def deaf_follower(field: Field) -> None:
-    """One way: it hears nothing, asks for votes in vain, and must not unseat the leader."""
+    """Holds a follower's incoming messages. Its vote requests must not depose the leader."""
     follower = field.followers()[0]
     with undisturbed(field), field.proxy.hurting():
         for other in field.servers:
@@ -240,7 +240,7 @@ def deaf_follower(field: Field) -> None:
 
 
 def bridge(field: Field) -> None:
-    """Two halves that only one member, not the leader, reaches."""
+    """Splits the cluster into two halves that only one follower can both reach."""
     leader, _, *rest = field.by_rank()
     rest.append(leader)
     half = len(rest) // 2
@@ -251,7 +251,7 @@ def bridge(field: Field) -> None:
 
 
 def ring(field: Field) -> None:
-    """Each reaches only its two neighbours; of three members, who all are neighbours: a row."""
+    """Lets each member reach only its two neighbors. Three members form a chain instead."""
     circle = field.shuffled()
     with field.proxy.hurting():
         for one, other in combinations(range(field.size), 2):
@@ -278,7 +278,7 @@ PARTITIONS: dict[str, Fault] = {
 
 
 def on_every_link(rules: Rules) -> Fault:
-    """All links of the cluster are as bad as this, in both directions."""
+    """Returns a fault that applies `rules` to every link in both directions."""
 
     def fault(field: Field) -> None:
         names = [server.name for server in field.servers]
@@ -304,9 +304,9 @@ BAD_LINKS: dict[str, Fault] = {
 
 
 def full_disk(field: Field) -> None:
-    """The disk of one member, a small one of its own, has no byte left.
+    """Fills the small dedicated disk of one member.
 
-    The member stands aside, or ends, and the others go on. With room again it comes back.
+    The member stops serving or exits while the others continue. It recovers once space is freed.
     """
     victim = next(server for server in field.servers if server.data_dir.is_mount())
     ballast = occupied(victim.data_dir)
@@ -314,18 +314,20 @@ def full_disk(field: Field) -> None:
 
     def noticed() -> bool:
         if not victim.running:
-            field.fired["ended by a full disk"] += 1
+            field.fired["exited on a full disk"] += 1
             return True
         with Rpc(victim.endpoint) as rpc, suppress(grpc.RpcError):
             return any(STANDS_ASIDE.message in each for each in rpc.status().errors)
         return False
 
-    until(noticed, "nobody noticed the full disk", 30)
+    until(noticed, "the full disk was not detected", 30)
     time.sleep(field.chance.uniform(0.5, 2.0))
     ballast.unlink()
     field.start_all()
     field.leader()
-    until(lambda: all(server.healthy() for server in field.servers), "it stays aside", 30)
+    until(
+        lambda: all(server.healthy() for server in field.servers), "the member did not recover", 30
+    )
 
 
 DISKS: dict[str, Fault] = {"full disk": full_disk}

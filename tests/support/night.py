@@ -1,7 +1,7 @@
-"""What a campaign tries must change from night to night: the same inputs find nothing twice.
+"""Varies the seeds of campaigns from night to night, since repeated inputs find nothing new.
 
-`make nightly` sets `KVSTORE_NIGHT` to the number of the day. With the same number a test tries the
-same again; without one it is always the same, too.
+`make nightly` sets `KVSTORE_NIGHT` to the day number. The same number yields the same seeds, and
+the default is fixed.
 """
 
 from __future__ import annotations
@@ -16,5 +16,5 @@ NIGHT: Final = int(os.environ.get(VARIABLE, "0"))
 
 
 def fresh(count: int, first: int = 1) -> range:
-    """This night's seeds: no other night has one of them."""
+    """Returns this night's seeds, which no other night uses."""
     return range(first + NIGHT * count, first + (NIGHT + 1) * count)

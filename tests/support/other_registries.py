@@ -1,7 +1,7 @@
-"""A Consul and a Eureka server, as far as somebody reads them who copies what they have.
+"""Fake Consul and Eureka servers with the read APIs that the importer uses.
 
-Both answer as the real ones: `FakeConsul` holds questions until there is news, `FakeEureka` tells
-changes and the counts by which its clients notice that they missed some.
+`FakeConsul` supports blocking queries. `FakeEureka` serves deltas and the hash code that lets
+clients detect missed changes.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ __all__ = ("FakeConsul", "FakeEureka")
 
 
 class _Fake:
-    """Serves while it is entered; `away`: it refuses everything."""
+    """Base class of the fakes. While `away` is set, every request fails."""
 
     def __init__(self) -> None:
         self.url = ""
         self.away = False
         self.asked: list[str] = []
-        """Paths with their queries."""
+        """Requested paths, with query strings."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
@@ -55,26 +55,26 @@ class _Fake:
         return None
 
     def _route(self, router: web.UrlDispatcher) -> None:
-        raise AssertionError("each has its own")
+        raise AssertionError("subclasses must implement this")
 
 
 class FakeConsul(_Fake):
-    """One server with agents on some nodes."""
+    """A Consul server with agents on several nodes."""
 
     def __init__(self, token: str = "") -> None:
         super().__init__()
         self.token = token
         self.entries: dict[str, dict[str, Any]] = {}
-        """Of health/service, by the service's id."""
+        """health/service entries by service ID."""
         self.pairs: dict[str, tuple[bytes, int]] = {}
-        """Key → value and flags."""
+        """Value and flags by key."""
         self._indexes = {"catalog": 10, "checks": 10}
         self._news = asyncio.Condition()
 
     async def register(
         self, id_: str, name: str, *, node: str = "10.0.0.1", status: str = "passing", **told: Any
     ) -> None:
-        """By an agent on a node, with one check."""
+        """Registers a service with one check on a node."""
         service = {
             "ID": id_,
             "Service": name,
@@ -100,7 +100,7 @@ class FakeConsul(_Fake):
         await self._changed("catalog", "checks")
 
     async def find(self, id_: str, status: str) -> None:
-        """Its check finds something."""
+        """Sets the status of a service's check."""
         self.entries[id_]["Checks"][1]["Status"] = status
         await self._changed("checks")
 
@@ -173,7 +173,7 @@ class FakeConsul(_Fake):
 
 
 class FakeEureka(_Fake):
-    """One server; changes are told at once, since it keeps no copies of its answers."""
+    """A Eureka server without a response cache, so changes are visible immediately."""
 
     def __init__(self, user: str = "") -> None:
         super().__init__()
@@ -208,7 +208,7 @@ class FakeEureka(_Fake):
         self.deltas[id_] = {**self.records.pop(id_), "actionType": "DELETED"}
 
     def forget(self) -> None:
-        """It was restarted."""
+        """Simulates a restart."""
         self.records.clear()
         self.deltas.clear()
 

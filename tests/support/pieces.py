@@ -1,9 +1,9 @@
-"""A pytest plugin for long campaigns that are run in pieces: `-p tests.support.pieces`.
+"""A pytest plugin that makes long campaigns resumable: `-p tests.support.pieces`.
 
-`--progress FILE` notes each test that has come to its end, and passes over those that have passed
-before. `--until TIME` (seconds since 1970) begins no further test then. So a campaign may be ended
-at any moment, and the next run goes on behind it. Runs side by side that name the same directory by
-`--shared` do each test once, whoever comes first. `Progress` reads such a file.
+`--progress FILE` records each finished test and skips those that already passed. `--until TIME`
+(Unix time) starts no test after that time. A campaign can therefore be stopped at any point and
+resumed by the next run. Parallel runs with the same `--shared` directory run each test only once.
+`Progress` reads the progress file.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ import pytest
 __all__ = ("Progress", "note")
 
 _PASSED_FOR_S: Final = 7 * 86_400
-"""What a test has shown longer ago counts no more: a test that fails each night must not keep the
-others of its campaign from ever being run again."""
+"""Results older than this expire. Otherwise a test that fails every night would keep the rest of
+its campaign from ever running again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a campaign has come."""
+    """The progress of a campaign."""
 
     wanted: frozenset[str] = frozenset()
-    """All of its tests."""
+    """All tests of the campaign."""
     ended: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """What is known of those that have come to their end: `outcome`, `seconds`, `commit`, `at`."""
+    """Results of the finished tests: `outcome`, `seconds`, `commit` and `at`."""
 
     @classmethod
     def read(cls, path: Path) -> Progress:
-        """As the file has it; a last line that was cut short is no line."""
+        """Reads a progress file, ignoring a truncated last line."""
         wanted: frozenset[str] = frozenset()
         ended: dict[str, dict[str, Any]] = {}
         lines = path.read_text().splitlines(keepends=True) if path.exists() else []
@@ -51,17 +51,17 @@ class Progress:
         return cls(wanted, {name: ended[name] for name in sorted(wanted & ended.keys())})
 
     def named(self, outcome: str) -> list[str]:
-        """The tests that ended so."""
+        """Returns the tests with the given outcome."""
         return [name for name, each in self.ended.items() if each["outcome"] == outcome]
 
     @property
     def left(self) -> list[str]:
-        """Those that must be run, again or at all."""
+        """The tests that have not run yet or have failed."""
         return sorted(self.wanted - self.ended.keys()) + self.named("failed")
 
     @property
     def whole(self) -> bool:
-        """True once every test has passed, or was skipped for want of a tool."""
+        """Whether every test has passed or was skipped because a tool is missing."""
         return bool(self.wanted) and not self.left
 
     def __str__(self) -> str:
@@ -75,25 +75,25 @@ class Progress:
 
     @property
     def minutes(self) -> float:
-        """What all of them took, one after the other."""
+        """The total duration of the finished tests."""
         return sum(each["seconds"] for each in self.ended.values()) / 60
 
     @property
     def commits(self) -> list[str]:
-        """What they were run on, oldest first."""
+        """The commits that the tests ran on, oldest first."""
         in_order = sorted(self.ended.values(), key=lambda each: float(each["at"]))
         return list(dict.fromkeys(each["commit"] for each in in_order))
 
 
 def note(path: Path, **what: Any) -> None:
-    """Adds a line: `wanted`, or a `test` and what `Progress.ended` has of it."""
+    """Appends a record: either the test list (`wanted`) or the result of one `test`."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("ab", buffering=0) as file:  # in one write: others write there, too
+    with path.open("ab", buffering=0) as file:  # single write: the file is shared
         file.write(json.dumps(what).encode() + b"\n")
 
 
 class _Pieces:
-    """Writes the file, and passes over what it has."""
+    """Writes the progress file and skips the tests that it lists as passed."""
 
     def __init__(self, path: Path, options: Any) -> None:
         self._path = path
@@ -107,14 +107,14 @@ class _Pieces:
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
     ) -> None:
-        """Behind the choice by marks: leaves the tests that are still to be run."""
+        """Keeps only the remaining tests. Runs after selection by marker."""
         note(self._path, wanted=[item.nodeid for item in items])
         left = set(Progress.read(self._path).left)
         config.hook.pytest_deselected(items=[each for each in items if each.nodeid not in left])
         items[:] = [each for each in items if each.nodeid in left]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Called behind the test's beginning, the test itself and its cleaning up."""
+        """Records a test's result. Called after setup, call and teardown."""
         name = report.nodeid
         self._seconds[name] += report.duration  # type: ignore[assignment]  # it adds floats, too
         if self._outcomes.get(name, "passed") == "passed":
@@ -129,10 +129,10 @@ class _Pieces:
     def pytest_runtest_protocol(
         self, item: pytest.Item, nextitem: pytest.Item | None
     ) -> bool | None:
-        """Passes over what others do, and over the rest once the time is up; nobody hears of it."""
+        """Silently skips tests claimed by other runs, and all tests after the deadline."""
         if time.time() <= self._until and self._is_ours(item):
             return None
-        # The test before left open what this one would have shared with it.
+        # Tear down the fixtures that the previous test left open for this one.
         item.session._setupstate.teardown_exact(nextitem)
         return True
 
@@ -148,15 +148,21 @@ class _Pieces:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The flags."""
+    """Adds the plugin's options."""
     group = parser.getgroup("pieces")
-    group.addoption("--progress", type=Path, metavar="FILE", help="go on behind what FILE names")
-    group.addoption("--until", type=float, default=float("inf"), help="begin no test behind this")
-    group.addoption("--shared", type=Path, metavar="DIR", help="who does what, side by side")
-    group.addoption("--commit", default="unknown", help="what the tests are run on")
+    group.addoption(
+        "--progress", type=Path, metavar="FILE", help="record results in FILE and resume from it"
+    )
+    group.addoption(
+        "--until", type=float, default=float("inf"), help="start no test after this Unix time"
+    )
+    group.addoption(
+        "--shared", type=Path, metavar="DIR", help="directory in which parallel runs claim tests"
+    )
+    group.addoption("--commit", default="unknown", help="commit to record with the results")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Nothing is noted without a file."""
+    """Registers the plugin if a progress file is given."""
     if path := config.option.progress:
         config.pluginmanager.register(_Pieces(path, config.option))

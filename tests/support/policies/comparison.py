@@ -161,7 +161,7 @@ def disagreement(bed: Testbed, model: Mesh, name: str, request: Request) -> str:
 
 
 def compare_seeds(bed: Testbed, seeds: Iterable[int], requests: int) -> Counter[str]:
-    """Sends so many requests for each seed. Returns how often each outcome occurred."""
+    """Sends `requests` requests per seed and returns the count of each outcome."""
     counts: Counter[str] = Counter()
     for seed in seeds:
         generator = Generator(seed, bed.layout)

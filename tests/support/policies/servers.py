@@ -22,7 +22,7 @@ _Respond = Callable[[str, Mapping[str, str]], tuple[int, str]]
 
 
 class Servers:
-    """Records what arrives. Requests are sent one at a time, so the records belong to the last."""
+    """Records incoming requests. Tests send one at a time, so the records belong to the latest."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
