@@ -1,7 +1,9 @@
-"""A whole cluster in one process: virtual disk, network, clock and clients, all from one seed."""
+"""Deterministic simulator: runs a cluster in one process with virtual disks, network, clocks and
+clients, all driven by one seed."""
 
 from tests.support import builds
 
-# It watches members by replacing methods of theirs, which compiled classes do not allow. So of the
-# compiled build it takes what is below them: Raft, the state machine, the log, the watches.
+# The simulator observes members by patching their methods, which compiled classes do not allow. It
+# therefore loads the node package from source and uses the compiled build only for the lower
+# layers: Raft, the state machine, the WAL and watches.
 builds.keep_source("kvstore.store.node")

@@ -32,7 +32,7 @@ _SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """The content of a backup that was saved successfully."""
+    """The content of a successfully saved backup."""
 
     requested_ns: int
     warning: str
@@ -60,13 +60,13 @@ class _ImageStream:
         return content
 
     def close(self) -> None:
-        """There is nothing to release."""
+        """Does nothing, because the stream holds no resources."""
 
     stop = give_back = close
 
 
 def start_backups(clients: Clients) -> None:
-    """Starts the client, in seeds that save backups."""
+    """Starts the backup client if the seed enables backups."""
     if clients.cluster.params.backups:
         run_script(clients.cluster.world, clients.door, _save_repeatedly(clients))
 
@@ -83,7 +83,7 @@ def _save_repeatedly(clients: Clients) -> Script:
 
 def _save(clients: Clients, process: Process, resume: Callable[[Any], None]) -> None:
     world, running = clients.cluster.world, process.running
-    assert running is not None, "a member that serves is running"
+    assert running is not None, "a serving member must be running"
     files: Any = running.opened.files
     files.stream_backup = partial(_ImageStream, files)
     files.put_aside = _ImageStream.close

@@ -1,4 +1,4 @@
-"""Who a simulated client is, and what it has got by that: what rights are judged by."""
+"""Credentials of simulated clients and records of their accesses, used to check authorization."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ("ROOT", "Badge", "Need", "Use")
 
 
 class Badge:
-    """A user's certificate or, if there is a token, that one alone."""
+    """A user's credentials: a token if one is set, otherwise a client certificate."""
 
     __slots__ = ("metadata", "token", "user")
 
@@ -17,24 +17,25 @@ class Badge:
         self.user = user
         self.token = token
         self.metadata: Mapping[str, str | bytes] = {"token": token} if token else {}
-        """One object for all calls, as a server has it for all calls of a connection."""
+        """Request metadata. All calls share one object, as calls on a real connection do."""
 
     @property
     def certificate_user(self) -> str | None:
-        """Whom the client's certificate names."""
+        """The user named in the client certificate, or None if a token is used."""
         return None if self.token else self.user
 
     def __repr__(self) -> str:
-        # Tokens are in no trace: two runs of a seed need not have the same.
+        # Keep tokens out of traces, because they can differ between runs of a seed.
         return f"{self.user} by {'token' if self.token else 'certificate'}"
 
 
 ROOT: Final = Badge("root")
-"""Of all who have nothing to do with rights. While authentication is off nobody asks for it."""
+"""Credentials of clients that do not test authorization. Ignored while authentication is
+disabled."""
 
 
 class Need(NamedTuple):
-    """Keys, and what is done to them."""
+    """A key range and the type of access that it requires."""
 
     writes: bool
     key: bytes
@@ -42,15 +43,16 @@ class Need(NamedTuple):
 
 
 class Use(NamedTuple):
-    """A user has got something that takes rights: an answer, values, or events."""
+    """A successful access that required permissions: a response, values or watch events."""
 
     badge: Badge
     needs: tuple[Need, ...]
     began_ns: int
-    """When the request was sent."""
+    """The time at which the request was sent."""
     lags: bool = False
-    """It follows what its member knows: a serializable read, or a watch."""
+    """Whether the access used the member's local state (a serializable read or a watch)."""
     revision: int = 0
-    """Of the newest value or event in it."""
+    """The revision of the newest value or event returned."""
     watching: bool = False
-    """Only the user's own rights count: that a login has ended does not end a watch."""
+    """Whether this is a watch. Watches outlive their login, so only the user's permissions
+    apply."""

@@ -1,7 +1,7 @@
-"""Many seeds on all cores, and what must be true of them together.
+"""Runs many seeds in parallel and checks their combined coverage.
 
-Zero violations mean little by themselves: every kind of fault must have fired, every seed must
-have done enough, and the canary must have been caught.
+A run without violations is meaningful only if every kind of fault fired, every seed completed
+enough operations, and the canary was caught.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _LEAST: Final = {
     "growth": 8,
     "learners": 8,
 }
-"""A seed with fewer successful operations is void."""
+"""Minimum number of successful operations per profile. A seed with fewer is void."""
 _DISK_KINDS: Final = (
     "disk: kill",
     "disk: bit flipped",
@@ -74,7 +74,7 @@ _NETWORK_KINDS: Final = (
     "MemberRemove",
 )
 _ARMED: Final = ("crash at operation", "crash at point")
-"""Decisions that only prepare something; what comes of it has names of its own."""
+"""Faults that only schedule a crash. The crash itself is counted under another name."""
 _SHORT_KINDS: Final = (
     *(kind for kind in CRASH_KINDS if kind not in _ARMED),
     "crash at write",
@@ -119,25 +119,25 @@ class Campaign:
 
     @property
     def failed(self) -> list[Outcome]:
-        """Seeds that broke a promise; the one that did so first in ticks comes first."""
+        """The seeds with a violation, shortest run first."""
         return sorted((each for each in self.outcomes if not each.ok), key=lambda each: each.ticks)
 
     @property
     def void(self) -> list[Outcome]:
-        """Seeds in which too little succeeded to mean anything."""
+        """The seeds with too few successful operations to be meaningful."""
         least = _LEAST.get(self.profile, 0)
         return [each for each in self.outcomes if each.ok and each.succeeded < least]
 
     @property
     def faults(self) -> Counter[str]:
-        """What happened in all of them together."""
+        """Fault counts summed over all seeds."""
         total: Counter[str] = Counter()
         for outcome in self.outcomes:
             total.update(outcome.faults)
         return total
 
     def silent(self) -> list[str]:
-        """Kinds of faults that never fired."""
+        """Returns the expected fault kinds that never fired."""
         if self.profile == "long":
             planned = tuple(kind for kind in FAULT_KINDS if kind not in _ARMED)
             chosen = tuple(f"choice {name}" for name in faults.CHOICES)
@@ -154,7 +154,7 @@ class Campaign:
         )
 
     def count(self) -> None:
-        """Adds this campaign's numbers to the report's."""
+        """Records this campaign's counters for the report."""
         fired = self.faults
         points: Counter[str] = Counter()
         for outcome in self.outcomes:
@@ -179,7 +179,7 @@ class Campaign:
 
 
 def campaign(profile: str, seeds: Iterable[int]) -> Campaign:
-    """Runs these seeds, each in one of a few processes that know nothing of each other."""
+    """Runs the seeds in a pool of independent worker processes."""
     result = Campaign(profile)
     result.outcomes += (outcome for _, outcome in run_jobs(Job(seed, profile) for seed in seeds))
     result.outcomes.sort(key=lambda each: each.seed)

@@ -1,4 +1,4 @@
-"""An invariant that is false on purpose: a campaign that reports it as kept checks nothing."""
+"""A deliberately false invariant, which shows that the campaign detects violations."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _ENOUGH = 20
 
 
 class Canary(Invariant):
-    """Claims that no cluster ever answers twenty requests."""
+    """Asserts that a cluster never completes twenty requests."""
 
     number: ClassVar[str] = "canary"
-    title: ClassVar[str] = "A promise that every working cluster breaks."
+    title: ClassVar[str] = "A deliberately false invariant that every working cluster violates."
 
     answered = 0
 
     def completed(self, op: Operation) -> None:
         self.answered += op.outcome is Outcome.OK
         if self.answered >= _ENOUGH:
-            raise self.violated(f"{self.answered} requests were answered, as planned")
+            raise self.violated(f"{self.answered} requests succeeded, as intended")

@@ -1,6 +1,6 @@
-"""The event log of the whole cluster: what each revision did, as whoever applied it first had it.
+"""The cluster's event log: the changes of each revision, as first applied.
 
-Everybody who applies the same revision later must have done the same to the same keys.
+Every process that applies the same revision later must make the same changes.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ __all__ = ("Chronicle",)
 
 
 class Chronicle:
-    """Revision by revision; `events` is the witness that histories are judged by."""
+    """Changes by revision. `events` is the reference against which client histories are checked."""
 
     def __init__(self, world: World) -> None:
         self.events: list[tuple[int, tuple[Event, ...]]] = []
         self.whole = True
-        """False once a revision was compacted before anybody could be asked about it."""
+        """False if a revision was compacted before it could be recorded."""
         self._world = world
         self._raw: dict[int, list[tuple[int, bytes, bytes]]] = {}
         self._live: dict[bytes, KV] = {}
@@ -32,11 +32,11 @@ class Chronicle:
 
     @property
     def revision(self) -> int:
-        """The last revision that is known."""
+        """The latest recorded revision."""
         return self._last
 
     def note(self, who: str, changes: Iterable[Any]) -> None:
-        """Changes that somebody has applied, in order, whole revisions."""
+        """Records or verifies applied changes, which must be complete revisions in order."""
         by_revision: dict[int, list[tuple[int, bytes, bytes]]] = {}
         for change in changes:
             by_revision.setdefault(change.revision, []).append((change.kind, change.key, change.kv))
@@ -47,18 +47,20 @@ class Chronicle:
             elif known != raw:
                 self._world.violate(
                     Violated(
-                        "I28", f"{who} made another revision {revision}: {raw} and not {known}"
+                        "I28",
+                        f"{who} applied different changes at revision {revision}: got {raw}, "
+                        f"expected {known}",
                     )
                 )
 
     def inherit(self, earlier: Chronicle, revision: int) -> None:
-        """Starts with the history of an earlier cluster, up to this revision."""
+        """Copies the history of an earlier cluster up to `revision`."""
         for number, raw in earlier._raw.items():
             if number <= revision:
                 self._append(number, raw)
 
     def catch_up(self, who: str, machine: Any) -> None:
-        """What a process did just before it died shows when it is back."""
+        """Records the revisions that a restarted process applied just before it crashed."""
         if machine.revision <= self._last:
             return
         view = machine.view()

@@ -1,8 +1,8 @@
-"""The clients of a seed: sessions that read and write, lease holders, one that compacts.
+"""Simulated clients: read/write sessions, lease holders and a compactor.
 
-Each is a script: a generator that yields what it waits for (`Sleep`, `Ask`) and is sent the
-outcome. A client has one request under way at a time. Every value it writes names it and the
-write, so that no two writes are alike.
+Each client is a generator that yields a command (`Sleep`, `Ask`) and receives its result. A client
+has at most one request in flight. Every written value contains the client number and a serial
+number, so values are unique.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ __all__ = ("Ask", "Clients", "Recorder", "Script", "Sleep", "run_script")
 
 _KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 _FIRST_LEASE: Final = 1_000_000
-"""Lease ids that clients choose; far from what the server gives out."""
+"""The start of client-chosen lease IDs, far from those that the server assigns."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sleep:
-    """Waits."""
+    """A command that suspends the script for `ns` nanoseconds."""
 
     ns: int
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Calls a member and waits for the Answer."""
+    """A command that calls a member and returns the result."""
 
     process: Process
     path: str
@@ -62,7 +62,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Waits until `begin(resume)` calls `resume(value)`."""
+    """A command that suspends the script until `begin(resume)` calls `resume(value)`."""
 
     begin: Callable[[Callable[[Any], None]], None]
 
@@ -71,7 +71,7 @@ Script = Generator[Sleep | Ask | Wait, Any, None]
 
 
 def run_script(world: World, door: FrontDoor, script: Script) -> None:
-    """Begins a script now."""
+    """Schedules a script to start immediately."""
 
     def step(value: Any = None) -> None:
         try:
@@ -91,7 +91,7 @@ def run_script(world: World, door: FrontDoor, script: Script) -> None:
 
 
 class Recorder:
-    """Every client's history, as they saw it."""
+    """The history of all operations as the clients observed them."""
 
     def __init__(self, world: World) -> None:
         self.operations: list[Operation] = []
@@ -99,7 +99,7 @@ class Recorder:
         self._world = world
 
     def invoke(self, client: int, request: Request) -> Operation:
-        """A client is about to send a request."""
+        """Records the start of an operation."""
         operation = Operation(client, self._world.now_ns, request)
         self.operations.append(operation)
         self._world.log(f"c{client} {request}")
@@ -107,7 +107,7 @@ class Recorder:
         return operation
 
     def complete(self, operation: Operation, answer: Answer) -> None:
-        """A client has its answer, or has given up."""
+        """Records an operation's response or failure."""
         world = self._world
         if answer.told is Told.OK:
             operation.ret = world.now_ns
@@ -126,7 +126,7 @@ class Recorder:
 
 
 class Clients:
-    """All of them; `stop` ends them after what they are doing."""
+    """All key-value and lease clients of a seed."""
 
     def __init__(self, cluster: Cluster, door: FrontDoor, recorder: Recorder) -> None:
         self.cluster = cluster
@@ -134,16 +134,15 @@ class Clients:
         self.recorder = recorder
         self.stopped = False
         self.revision = 0
-        """The newest that any of them has seen."""
+        """The highest revision that any client has seen."""
         self.compacted = 0
         self._params = cluster.params
         self._leases = _FIRST_LEASE
         self._serials = 0
         self._known: dict[int, int] = {}
-        """Leases that may be alive, by whom."""
+        """The owning client of each lease that may still exist."""
 
     def start(self) -> None:
-        """Begins all of them."""
         params, world = self._params, self.cluster.world
         chance = world.prng.fork("client kinds")
         scripts: list[Script] = [
@@ -160,14 +159,14 @@ class Clients:
             run_script(world, self.door, script)
 
     def stop(self) -> None:
-        """No new requests."""
+        """Stops sending new requests. Requests in flight still complete."""
         self.stopped = True
 
-    # ---- one request -----------------------------------------------------------------------
+    # ---- single requests
 
     def some_process(self, chance: Prng, *, outdated: bool = False) -> Process:
-        """Any machine, also one that is down; members more often than others. With `outdated`,
-        also those whose data belongs to another history."""
+        """Picks a random process, usually a serving one. With `outdated`, includes processes whose
+        data belongs to an earlier cluster."""
         processes = [p for p in self.cluster.processes.values() if outdated or not p.outdated]
         serving = [p for p in processes if p.serving]
         return chance.pick(serving if serving and chance.chance(19, 20) else processes)
@@ -175,7 +174,7 @@ class Clients:
     def request(
         self, client: int, process: Process, request: Request, badge: Badge = ROOT
     ) -> Generator[Any, Any, Operation]:
-        """Sends one request and records what becomes of it."""
+        """Sends a request and records its outcome."""
         operation = self.recorder.invoke(client, request)
         path, payload = encode(request)
         answer = yield Ask(process, path, payload, self._params.client_timeout_ns, badge)
@@ -205,20 +204,20 @@ class Clients:
         return b"k%d" % chance.below(self._params.keys)
 
     def value(self, client: int) -> bytes:
-        """One that nobody has written before."""
+        """Returns a value that has not been written before."""
         self._serials += 1
         value = b"%d.%d" % (client, self._serials)
         return value.ljust(self._params.value_bytes, b".")
 
     def _span(self, chance: Prng) -> tuple[bytes, bytes]:
-        """A range of keys."""
+        """Returns a random key range."""
         if chance.chance(1, 3):
             return b"k", b"l"
         first = chance.below(self._params.keys)
         return b"k%d" % first, b"k%d" % (first + 1 + chance.below(3))
 
     def _draw(self, client: int, chance: Prng, seen: dict[bytes, tuple[int, bytes]]) -> Request:
-        """The next request of a session."""
+        """Returns a session's next random request."""
         kind = chance.weighted(
             [
                 (28, "put"),
@@ -271,7 +270,7 @@ class Clients:
         return Put(key, self.value(client), lease)
 
     def _txn(self, client: int, chance: Prng) -> Txn:
-        """Several writes at once, perhaps one inside another."""
+        """Returns a transaction with several writes, sometimes nested."""
         first, second = self._two_keys(chance)
         compares = (Compare(first, "create", chance.pick((">", "=")), 0),)
         writes: tuple[Any, ...] = (
@@ -293,7 +292,7 @@ class Clients:
     # ---- leases ----------------------------------------------------------------------------
 
     def _holder(self, client: int, chance: Prng) -> Script:
-        """Takes a lease, ties keys to it, keeps it a while, and lets go in one of three ways."""
+        """Repeatedly grants a lease, attaches keys, renews it, and then revokes or abandons it."""
         yield Sleep(chance.below(2 * SECOND))
         shortest_s = -(-15 * self._params.heartbeat_ms // 1000)
         while not self.stopped:
@@ -336,7 +335,8 @@ class Clients:
         resume: Callable[[Any], None],
         badge: Badge = ROOT,
     ) -> None:
-        """One keep-alive; resumes with the TTL, 0 when there is no such lease, None unknown."""
+        """Sends one keep-alive. Resumes with the TTL, 0 if the lease does not exist, or None if the
+        outcome is unknown."""
         world = self.cluster.world
         over = False
 
@@ -361,7 +361,7 @@ class Clients:
     # ---- compaction ------------------------------------------------------------------------
 
     def _compactor(self, client: int, chance: Prng) -> Script:
-        """Forgets the past now and then, sometimes all of it."""
+        """Compacts at random intervals, sometimes up to the latest revision."""
         while not self.stopped:
             yield Sleep(chance.between(1_000, 15_000) * MS)
             target = self.revision - chance.pick((0, 1, 10, 50))
@@ -374,7 +374,7 @@ class Clients:
 
 
 def _remember(response: Response | None, seen: dict[bytes, tuple[int, bytes]]) -> None:
-    """What a session has read last of each key, for its next compare."""
+    """Records the last version read of each key, for use in later compares."""
     if response is None:
         return
     for kv in response.kvs:

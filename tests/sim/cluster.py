@@ -1,4 +1,4 @@
-"""The machines of one seed: who founds the cluster, who may join later, and who is what now."""
+"""A simulated cluster: its hosts, initial members and current roles."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ __all__ = ("Cluster", "config_of", "url_of")
 
 
 def url_of(name: str) -> str:
-    """Where the machine of this name listens for peers."""
+    """Returns the peer URL of the named host."""
     return f"http://{name}:2380"
 
 
 def config_of(params: Params, name: str, cluster: list[str], *, joins: bool = False) -> NodeConfig:
-    """A member's settings; `cluster` names all members, itself included."""
+    """Returns a member's configuration. `cluster` lists all members, including this one."""
     return NodeConfig(
         name=name,
         data_dir=Path("/sim") / name,
@@ -47,7 +47,7 @@ def config_of(params: Params, name: str, cluster: list[str], *, joins: bool = Fa
 
 
 class Cluster:
-    """A world with its network and machines. `founders` begin it; `add_machine` makes more."""
+    """A world with its network and hosts. Starts with `founders`; `add_machine` adds more."""
 
     def __init__(self, params: Params, *, keep_log: bool = False) -> None:
         self.params = params
@@ -61,16 +61,16 @@ class Cluster:
 
     @property
     def processes(self) -> dict[str, Process]:
-        """All machines by name, in the order in which they came."""
+        """All processes by name, in order of creation."""
         return self.world.processes
 
     def new_name(self) -> str:
-        """A name that no machine ever had."""
+        """Returns a host name that has never been used."""
         self._machines += 1
         return f"n{self._machines}"
 
     def add_machine(self, config: NodeConfig) -> Process:
-        """A machine with an empty disk; nothing runs there yet."""
+        """Adds a host with an empty disk, without starting its process."""
         rate = self._chance.pick(self.params.clock_rates_percent)
         uptime_s = 1.0 + self._chance.below(1_000_000) / 1_000
         clock = Clock(self.world, rate_percent=rate, uptime_s=uptime_s)
@@ -80,12 +80,12 @@ class Cluster:
         return process
 
     def launch(self) -> None:
-        """Starts all founders."""
+        """Starts all initial members."""
         for name in self.founders:
             self.processes[name].launch()
 
     def live(self) -> list[Process]:
-        """All processes of this cluster that are up, paused or not, and have recovered."""
+        """Returns this cluster's processes that have finished recovery, including paused ones."""
         world = self.world
         return [
             process
@@ -94,29 +94,29 @@ class Cluster:
         ]
 
     def leader(self) -> Process | None:
-        """Who leads in the highest term, as far as it believes itself."""
+        """Returns the process that considers itself leader in the highest term, if any."""
         leaders = [p for p in self.live() if p.core.is_leader]
         return max(leaders, key=lambda p: p.core.term, default=None)
 
     def members(self) -> dict[int, Member]:
-        """The members as the most advanced live process has them applied."""
+        """Returns the membership according to the live process with the highest applied index."""
         live = self.live()
         if not live:
             return {}
         return dict(max(live, key=lambda p: p.core.applier.applied_index).machine.members)
 
     def of_member(self, member_id: int) -> Process | None:
-        """The process that is this member."""
+        """Returns the process with this member ID, if any."""
         for process in self.processes.values():
             if process.member_id == member_id and not self.world.is_outdated(process):
                 return process
         return None
 
     def is_follower(self, process: Process) -> bool:
-        """Whether it runs and follows somebody."""
+        """Returns whether the process is live and a follower."""
         return process in self.live() and process.core.role is Role.FOLLOWER
 
     def bury(self) -> None:
-        """At the end of the seed."""
+        """Disposes of all processes at the end of a seed."""
         for process in self.processes.values():
             process.bury()

@@ -1,7 +1,7 @@
-"""What the product logs as an error of its own is a violation, even if it goes on after it.
+"""Treats unexpected exceptions in the product's log as violations.
 
-Duties, transfers and answers to peers catch what they do not expect, log it with its traceback,
-and try again. In the simulator nothing unexpected is expected.
+Background tasks, transfers and peer handlers catch unexpected exceptions, log them and retry, which
+would otherwise hide bugs from the simulator.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ _DECLARED = (EtcdError, StorageError, StartupError, OSError, EOFError, TimeoutEr
 
 
 class Complaints(logging.Handler):
-    """Listens to the product's log while a seed runs; what it says goes nowhere else."""
+    """A log handler that captures the product's errors while a seed runs and suppresses its
+    output."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)

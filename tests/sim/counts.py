@@ -1,8 +1,7 @@
-"""What the campaigns did, in numbers, for the report: one small file per process and campaign.
+"""Campaign counters for the report, stored in one file per process and campaign.
 
-`KVSTORE_COUNTS` names the directory; without it nothing is written. Each process writes its own
-files and replaces them whole, so nothing is lost or torn when several run at once. `read` adds
-up what all of them wrote.
+`KVSTORE_COUNTS` names the directory. If it is unset, nothing is written. Each process replaces its
+own files atomically, so concurrent runs are safe. `read` sums all files.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _recorded: dict[str, Counter[str]] = {}
 
 
 def record(name: str, **numbers: float) -> None:
-    """Adds these numbers to those that the campaign `name` has recorded in this process."""
+    """Adds to this process's counters for the campaign `name`."""
     directory = os.environ.get(VARIABLE)
     if not directory:
         return
@@ -36,7 +35,7 @@ def record(name: str, **numbers: float) -> None:
 
 
 def read(directory: Path) -> dict[str, dict[str, float]]:
-    """All campaigns in and below a directory: name → number's name → sum over all processes."""
+    """Returns the counters under `directory` by campaign and name, summed over all processes."""
     sums: dict[str, Counter[str]] = {}
     for path in sorted(directory.rglob("*.json")):
         name = path.name.rsplit(".", 2)[0]

@@ -1,4 +1,4 @@
-"""A simulated cluster that a test leads by hand: no faults and no clients but those it makes."""
+"""A simulated cluster for scripted tests, without random faults or background clients."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from tests.sim.process import Process
 from tests.sim.world import SECOND
 
 KEY = b"k"
-"""Written before anything happens."""
+"""A key that is written during setup."""
 _API = "/etcdserverpb."
 
 
 class Directed:
-    """The cluster, its time, and a door to its API; a violated invariant fails the test."""
+    """A cluster with helpers to advance time and call its API. An invariant violation fails the
+    test."""
 
     def __init__(self, params: Params) -> None:
         self.params = params
@@ -48,10 +49,10 @@ class Directed:
 
     def until(self, condition: Callable[[], bool], seconds: float = 60) -> None:
         self.run(seconds, condition)
-        assert condition(), f"not within {seconds} s"
+        assert condition(), f"condition not met within {seconds} s"
 
     def ask(self, process: Process, method: str, request: Any, seconds: int = 20) -> list[Answer]:
-        """Sends a request; the list gets its answer."""
+        """Sends a request and returns a list that will receive the result."""
         got: list[Answer] = []
         payload = request.SerializeToString()
         self.door.call(process, _API + method, payload, seconds * SECOND, got.append)
@@ -68,7 +69,7 @@ class Directed:
         assert answer.told is Told.OK, answer.text
 
     def serves(self, process: Process) -> bool:
-        """Whether it answers a linearizable read of KEY within a minute."""
+        """Returns whether the process serves a linearizable read of KEY within a minute."""
         for _ in range(12):
             if process.serving:
                 answer = self.call(process, "KV/Range", rpc_pb2.RangeRequest(key=KEY), 5)
@@ -78,7 +79,7 @@ class Directed:
         return False
 
     def join(self, name: str, **settings: Any) -> Process:
-        """Starts a member that was added at the address of this name."""
+        """Starts a member that was already added with this host's peer URL."""
         leader = self.leader
         names = [url.removeprefix("http://").removesuffix(":2380") for url in peer_urls(leader)]
         config = config_of(self.params, name, names, joins=True)
@@ -88,23 +89,23 @@ class Directed:
         return process
 
     def lose_power(self, *machines: Process) -> None:
-        """At the same moment; what was not synced is gone."""
+        """Cuts power to the hosts simultaneously, dropping all unsynced writes."""
         for machine in machines:
             machine.power_loss(CrashPolicy.DROP_ALL)
 
 
 def peer_urls(process: Process) -> list[str]:
-    """Of all members that this one knows."""
+    """Returns the peer URLs of all members that the process knows."""
     return [url for member in process.machine.members.values() for url in member.peer_urls]
 
 
 @contextmanager
 def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[Directed]:
-    """A cluster whose members have been connected for long enough to be counted on. `settings` are
-    those of `NodeConfig`."""
+    """Yields a cluster whose members have been connected long enough to be considered active.
+    `settings` override fields of `NodeConfig`."""
     params = Params(seed, "short", 10**9, members)
     hooks = sys.get_asyncgen_hooks()
-    # Generators of killed processes never end; see `run`.
+    # Async generators of killed processes never finish; see `run`.
     sys.set_asyncgen_hooks(finalizer=lambda _: None)
     try:
         with overridden(params):

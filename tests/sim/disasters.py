@@ -1,7 +1,7 @@
-"""The end of a cluster, and how its operator goes on: from a backup, or by --force-new-cluster.
+"""Disaster recovery scenarios: restoring from a backup, and --force-new-cluster.
 
-Everything keeps its address, its name and its flags, as people do it. Somebody who was not there
-when it happened comes back later, with what the old cluster had.
+Hosts keep their addresses, names and flags, as is common in practice. A member that was down during
+the recovery returns later with the old cluster's data.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _BACKUP: Final = Path("/backup.kvs")
 
 
 class Disasters:
-    """One for each seed, some time after a backup was made."""
+    """Schedules one disaster per seed, some time after taking a backup."""
 
     def __init__(
         self,
@@ -62,10 +62,10 @@ class Disasters:
     def _serving(self) -> list[Process]:
         return [process for process in self._cluster.live() if process.serving]
 
-    # ---- a backup, and a restore -----------------------------------------------------------
+    # ---- backup and restore
 
     def _save(self) -> None:
-        """Makes a backup of what somebody has; tried until it is there."""
+        """Takes a backup from a random serving member, retrying until one succeeds."""
         serving = self._serving()
         if serving:
             process = self._chance.pick(serving)
@@ -85,7 +85,7 @@ class Disasters:
         self._world.log(f"backup of {process.name}")
 
     def _restore(self) -> None:
-        """All machines but one get what the backup has."""
+        """Restores the backup on all hosts except one."""
         cluster = self._cluster
         names = [cluster.network.at_url[m.peer_urls[0]].name for m in cluster.members().values()]
         if not self._backup or len(names) < 3:
@@ -104,7 +104,7 @@ class Disasters:
         self._world.fire("restore")
 
     def _fill(self, process: Process) -> None:
-        """`kvstore snapshot restore` on one machine."""
+        """Runs `kvstore snapshot restore` on one host."""
         session = process.disk.session()
         file = session.create(_BACKUP)
         file.write_at(0, self._backup)
@@ -132,10 +132,10 @@ class Disasters:
             )
         process.emptied, process.begun = False, True
 
-    # ---- force -----------------------------------------------------------------------------
+    # ---- force-new-cluster
 
     def _force(self) -> None:
-        """One machine is left, and goes on alone; its flag stays where it is."""
+        """Restarts one surviving member with --force-new-cluster and leaves the flag set."""
         cluster = self._cluster
         left = [process for process in self._serving() if process.member_id in cluster.members()]
         if not left:
@@ -153,7 +153,7 @@ class Disasters:
             cluster.processes[name].lose_disk()
 
     def _force_by_mistake(self) -> None:
-        """The flag is given to a member of a cluster that has lost nobody."""
+        """Passes --force-new-cluster to a member of a healthy cluster."""
         leader, serving = self._cluster.leader(), self._serving()
         if leader is None or len(serving) < len(self._cluster.members()):
             self._world.after(100 * MS, self._force_by_mistake)
@@ -164,11 +164,11 @@ class Disasters:
         self._world.fire("force by mistake")
         victim.stop()
 
-    # ---- both ------------------------------------------------------------------------------
+    # ---- shared steps
 
     def _end(self, names: list[str], late: str) -> None:
-        """The cluster that there was ends; these machines are the next one, of which one is
-        `late`: it has slept, or is repaired, and then started as it always was."""
+        """Replaces the current cluster with a new one on the hosts in `names`. The host `late`,
+        which was down or under repair, starts later with its original flags."""
         cluster, world = self._cluster, self._world
         for process in cluster.processes.values():
             process.kill()
@@ -196,7 +196,7 @@ class Disasters:
             world.after(after_ns, self._give_up, cluster.processes[late])
 
     def _give_up(self, late: Process) -> None:
-        """Its operator replaces the machine that came too late."""
+        """Marks the late host for replacement by the operator."""
         late.spoilt = True
         self._world.fire("came too late")
         if late.ended_with:

@@ -1,10 +1,10 @@
-"""The virtual disk: a medium with a page cache that loses, tears and rots as real ones do.
+"""A virtual disk with a page cache, lost and torn writes, and bit rot.
 
-`VirtualDisk` is the machine's: it outlives processes. `DiskSession` is what one incarnation of a
-process uses (`kvstore.store.storage.disk.Disk`); when that process dies, every further call through
-it raises `ProcessDied`, which no code under test can take for an error of its own.
+`VirtualDisk` belongs to the host and outlives its processes. `DiskSession` implements
+`kvstore.store.storage.disk.Disk` for one process incarnation. After that process dies, every call
+raises `ProcessDied`, which the code under test cannot confuse with its own errors.
 
-A fault counts in `fired` when it really changed something, not when it was asked for.
+A fault is counted in `fired` only if it had an effect.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ __all__ = (
 )
 
 Hook = Callable[[str, Path], None]
-"""Called with the kind of an operation and its path."""
+"""A callback that receives an operation's kind and path."""
 
 _COST_NS: Final = {
     "write": 20_000,
@@ -53,12 +53,12 @@ _COST_NS: Final = {
     "store sync": 3_000_000,
 }
 _BYTE_NS: Final = 1
-"""A gigabyte a second, on top."""
+"""The additional cost per byte, which equals 1 GB/s."""
 _UNBOUNDED_BYTES: Final = 1 << 40
 
 
 class Hang(Enum):
-    """What a disk that hangs does with what it was asked for."""
+    """Whether a hung operation blocks before or after it takes effect."""
 
     BEFORE = "nothing reaches the medium"
     AFTER = "all is done, and nobody is told"
@@ -73,32 +73,33 @@ class _Armed:
 
 
 class VirtualDisk:
-    """One machine's disk. `operations` counts everything that changes something."""
+    """One host's disk. `operations` counts all mutating operations."""
 
     def __init__(self, prng: Prng, *, capacity_bytes: int | None = None) -> None:
         self.prng = prng
         self.capacity_bytes = capacity_bytes
         self.names = Names()
         self.caches = 1
-        """Grows whenever what was not synced may be gone; a name of the page cache follows."""
+        """The page cache generation, incremented whenever unsynced data may have been lost."""
         self.operations = 0
         self.fired: Counter[str] = Counter()
         self.on_operation: Hook | None = None
-        """Called before an operation takes effect; may raise ProcessDied."""
+        """Called before an operation takes effect. May raise ProcessDied."""
         self.after_operation: Hook | None = None
-        """Called after it took effect; may raise ProcessDied."""
+        """Called after an operation takes effect. May raise ProcessDied."""
         self.rates: dict[str, tuple[int, int]] = {}
-        """Kind of operation → how often it fails with EIO (numerator, denominator)."""
+        """The probability of EIO by operation kind, as (numerator, denominator)."""
         self.spent_ns = 0
-        """Time that all operations took together."""
+        """The total simulated time spent in operations."""
         self.slowness_percent = 100
         self.durable_changes = 0
-        """Grows whenever what is durable may have changed."""
+        """Incremented whenever the durable contents may have changed."""
         self.log_found: tuple[int, Scan, list[Entry]] | None = None
-        """`durable_changes` when an observer last read the log there, and what it held."""
+        """The cached result of the last WAL scan, with the value of `durable_changes` at that
+        time."""
         self.hung: Hang | None = None
         self.refuses_files = 0
-        """Not 0: no file can be opened, and this errno says why."""
+        """If nonzero, opening any file fails with this errno."""
         self._waiting: list[Callable[[], None]] = []
         self._armed: list[_Armed] = []
         self._inodes = 0
@@ -106,15 +107,16 @@ class VirtualDisk:
     # ---- processes and power ---------------------------------------------------------------
 
     def session(self) -> DiskSession:
-        """The disk as one process uses it."""
+        """Returns a new disk session for one process."""
         return DiskSession(self)
 
     def kill(self) -> None:
-        """The process is gone; the page cache stays. Its session must be ended besides."""
+        """Records a process kill, which preserves the page cache. The caller must also close the
+        session."""
         self.fired["kill"] += 1
 
     def power_loss(self, policy: CrashPolicy) -> None:
-        """The machine is gone and comes back: what was not synced is as the policy has it."""
+        """Simulates a power loss. `policy` determines which unsynced data survives."""
         self.fired[f"power loss: {policy.value}"] += 1
         self.names.power_loss(policy, self.prng, self.fired)
         for inode in self.names.files():
@@ -123,38 +125,39 @@ class VirtualDisk:
         self.durable_changes += 1
 
     def lose_cache(self, policy: CrashPolicy) -> None:
-        """The page cache is gone although the machine runs on: the volume was detached by force,
-        or dropped off its bus and came back."""
+        """Drops the page cache without a reboot, as when a volume is forcibly detached and
+        reattached."""
         self.power_loss(policy)
         self.fired["cache lost without a boot"] += 1
 
     def cache_id(self, path: Path) -> str:
-        """What names the page cache that has kept this file; "" without a file."""
+        """Returns an ID for the page cache that holds the file, or "" if the file does not
+        exist."""
         inode = self.names.find(path)
         return "" if inode is None else f"cache {self.caches} of file {inode.number}"
 
     def hang(self, how: Hang) -> None:
-        """Whatever is asked of the medium from now on does not end before `go_on`."""
+        """Blocks all further disk operations until `go_on` is called."""
         self.hung = how
         self.fired[f"hung: {how.value}"] += 1
 
     def go_on(self) -> None:
-        """What has hung ends, as if nothing had been."""
+        """Resumes hung operations, which then complete normally."""
         self.hung = None
         waiting, self._waiting = self._waiting, []
         for resume in waiting:
             resume()
 
     def wait(self, resume: Callable[[], None]) -> None:
-        """Calls `resume` when the disk no longer hangs."""
+        """Calls `resume` when the disk stops hanging."""
         self._waiting.append(resume)
 
     def durable_view(self) -> DurableView:
-        """What a power loss would leave at any later moment, everything unsynced dropped."""
+        """Returns a live view of the data that would survive the loss of all unsynced writes."""
         return DurableView(self)
 
     def copy(self) -> VirtualDisk:
-        """The same disk once more, in every bit and in its future luck; hooks are not copied."""
+        """Returns an identical disk, including its random state but not its hooks."""
         twin = VirtualDisk(self.prng.copy(), capacity_bytes=self.capacity_bytes)
         twins: dict[int, Inode] = {}
 
@@ -171,7 +174,7 @@ class VirtualDisk:
         return twin
 
     def fingerprint(self) -> bytes:
-        """A digest of all that processes see, and of what is not durable of it."""
+        """Returns a digest of the visible contents and the unsynced state."""
         digest = hashlib.blake2b(digest_size=16)
         for line in self.names.pending():
             digest.update(line.encode())
@@ -186,23 +189,23 @@ class VirtualDisk:
             digest.update(b"damaged" if inode.image_damaged else b"sound")
         return digest.digest()
 
-    # ---- faults while it runs --------------------------------------------------------------
+    # ---- runtime faults
 
     def arm(self, kind: str, *, skip: int = 0, errno: int = errno.EIO, name: str = "") -> None:
-        """One operation of this kind will fail: the one after `skip` others that match.
+        """Makes one operation of this kind fail, after `skip` matching operations succeed.
 
-        `name`: only files whose path contains it.
+        Only files whose path contains `name` match.
         """
         assert kind in _COST_NS, kind
         self._armed.append(_Armed(kind, skip, errno, name))
 
     def disarm(self) -> None:
-        """Nothing fails any more."""
+        """Cancels all pending and random failures."""
         self._armed.clear()
         self.rates.clear()
 
     def failure_of(self, kind: str, path: Path) -> int:
-        """The errno with which this operation is to fail; 0 for none."""
+        """Returns the errno with which this operation should fail, or 0."""
         for armed in self._armed:
             if armed.kind == kind and armed.name in str(path):
                 if armed.skip == 0:
@@ -213,43 +216,42 @@ class VirtualDisk:
         return errno.EIO if rate is not None and self.prng.chance(*rate) else 0
 
     def spend(self, kind: str, size_bytes: int = 0) -> None:
-        """Notes the time that an operation takes."""
+        """Adds the cost of an operation to `spent_ns`."""
         cost_ns = _COST_NS[kind] + size_bytes * _BYTE_NS
         self.spent_ns += cost_ns * self.slowness_percent // 100
 
     def used_bytes(self) -> int:
-        """What all files take; a hole counts like data."""
+        """Returns the total size of all files, including holes."""
         return sum(inode.footprint_bytes() for inode in self.names.files())
 
     def free_bytes(self) -> int:
-        """What is left for new data."""
         if self.capacity_bytes is None:
             return _UNBOUNDED_BYTES
         return max(0, self.capacity_bytes - self.used_bytes())
 
     def leave(self, free_bytes: int | None) -> None:
-        """Others on this disk take all but so much of what is free now; None: they go."""
+        """Limits the free space to `free_bytes`. None removes the limit."""
         self.capacity_bytes = None if free_bytes is None else self.used_bytes() + free_bytes
 
     def new_inode(self, size_bytes: int) -> Inode:
-        """A new file without a name."""
+        """Creates an unlinked file."""
         self._inodes += 1
         return Inode(self._inodes, size_bytes)
 
-    # ---- damage at rest --------------------------------------------------------------------
+    # ---- corruption at rest
 
     def content(self, path: Path) -> bytes:
-        """What a file holds, as processes see it."""
+        """Returns a file's contents as processes see them."""
         inode = self._file(path)
         return inode.read(0, inode.size)
 
     def replace(self, path: Path, content: bytes) -> None:
-        """Gives a file another content, durably: a test's way to make any damage."""
+        """Durably replaces a file's contents, so that tests can inject any corruption."""
         self._file(path).replace(content)
         self.durable_changes += 1
 
     def flip_bit(self, path: Path, bit: int) -> bool:
-        """Bit rot. Whether anything changed, as with the other three."""
+        """Flips one bit. Like the three methods below, returns whether anything changed."""
         inode = self._file(path)
         at = bit // 8
         if at >= inode.medium_size:
@@ -258,18 +260,18 @@ class VirtualDisk:
         return self._damaged("bit flipped", inode, at, bytes([old ^ 1 << bit % 8]))
 
     def zero_sector(self, path: Path, sector: int) -> bool:
-        """A sector reads as zeros."""
+        """Overwrites a sector with zeros."""
         inode = self._file(path)
         return self._damaged("sector zeroed", inode, sector * SECTOR_BYTES, bytes(SECTOR_BYTES))
 
     def stale_sector(self, path: Path, sector: int) -> bool:
-        """A sector holds what it held before it was last written: the write was lost."""
+        """Reverts a sector to its previous contents, simulating a lost write."""
         inode = self._file(path)
         older = inode.older_sector(sector)
         return self._damaged("sector stale", inode, sector * SECTOR_BYTES, older)
 
     def misdirect(self, path: Path, sector: int, target: Path, target_sector: int) -> bool:
-        """The last write of a sector went to another one; its own place kept what was there."""
+        """Moves a sector's last write to another sector, simulating a misdirected write."""
         inode, other = self._file(path), self._file(target)
         data = inode.read(sector * SECTOR_BYTES, SECTOR_BYTES, durable=True)
         hit = self._damaged("write misdirected", other, target_sector * SECTOR_BYTES, data)

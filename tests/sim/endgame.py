@@ -1,4 +1,5 @@
-"""After the faults: a healed quorum must lead, agree and serve, whatever becomes of the others."""
+"""The liveness phase: after faults stop, a healthy quorum (the core) must elect a leader, converge
+and serve requests, regardless of the other members."""
 
 from __future__ import annotations
 
@@ -27,19 +28,19 @@ _EQUAL_ELECTIONS: Final = 50
 _SETTLE_ELECTIONS: Final = 30
 _SERVED: Final = 10
 _START_NS: Final = 20 * SECOND
-"""For everybody in the core to come up again: recovery is no election."""
+"""The time allowed for the core to restart and recover, separate from the election deadline."""
 _ANSWERED_NS: Final = 11 * SECOND
-"""For changes of the members that somebody has asked for."""
+"""The time allowed for pending membership changes to complete."""
 _CLIENT: Final = 900
 _LARGE_S: Final = 10
 _LARGE_NS: Final = 3 * _LARGE_S * SECOND
-"""How long a narrow link takes for one value, and how long its client waits."""
+"""The client timeout for a large value, which takes `_LARGE_S` to cross a throttled link."""
 _ROOM_BYTES: Final = 200
-"""What a request has beside its value."""
+"""The size of a request excluding its value."""
 
 
 class Endgame:
-    """Plays the phases after safety on one cluster."""
+    """Runs the phases that follow the safety phase."""
 
     def __init__(
         self,
@@ -61,24 +62,25 @@ class Endgame:
         self._chance = cluster.world.prng.fork("endgame")
 
     def end_faults(self) -> None:
-        """Nothing breaks any more, and nobody is asked to change the members."""
+        """Stops all faults and membership changes."""
         self._faults.end()
         self._operator.stop()
         self._world.log("faults end")
         self._wait(lambda: not (self._operator.waits or self._faults.waits_for), _ANSWERED_NS)
 
     def play(self) -> bool:
-        """True once liveness was shown; False if this seed cannot demand it, or a violation."""
+        """Returns True if liveness was shown, and False on a violation or if this seed cannot
+        require it."""
         world, params = self._world, self.cluster.params
         if not self._wait(self._core_can_be_chosen, _START_NS):
-            # Everybody talks to everybody now: what was half done gets done.
+            # The network is fully healed. Let pending changes complete.
             world.run(world.now_ns + _SETTLE_ELECTIONS * self._world.election_ns)
         if world.violation is not None:
             return False
         if self._core_can_be_chosen():
             self._choose_core()
         elif self._majority_is_well():
-            # Some believe in a cluster that there is no more. That is no excuse.
+            # Some members have a stale configuration. The cluster must recover anyway.
             world.fire("core with old beliefs")
             self._chosen = self._well()
         else:
@@ -87,9 +89,9 @@ class Endgame:
             return False
         election_ns = self._world.election_ns
         if not self._wait(self._core_is_up, _START_NS):
-            return self._failed(f"the core did not come up: {self._state()}")
+            return self._failed(f"the core did not start: {self._state()}")
         if not self._wait(self._core_is_connected, _START_NS):
-            return self._failed("the members of the core do not find each other")
+            return self._failed("the core members did not connect to each other")
         if not self._wait(self._core_has_leader, (_LEADER_ELECTIONS + 2) * election_ns):
             return self._failed(
                 f"no leader within {_LEADER_ELECTIONS} election timeouts: {self._state()}"
@@ -103,12 +105,12 @@ class Endgame:
         ):
             return self._failed(f"{len(served)} of {2 * _SERVED} requests served: {self._state()}")
         if not self._wait(self._leader_writes, _EQUAL_ELECTIONS * election_ns):
-            return self._failed(f"a member leads on whose disk hangs: {self._state()}")
+            return self._failed(f"the leader's disk is hung: {self._state()}")
         self._clients.stop()
         if not self._wait(
             self._core_is_equal, _EQUAL_ELECTIONS * election_ns + 10 * SECOND + patience_ns
         ):
-            return self._failed(f"the core does not agree: {self._state()}")
+            return self._failed(f"the core did not converge: {self._state()}")
         world.show("phase_ended", "liveness")
         if params.registrants:
             self._fall_silent()
@@ -117,11 +119,11 @@ class Endgame:
         return world.violation is None
 
     def _fall_silent(self) -> None:
-        """No instance sends heartbeats any more: time passes until all should be gone."""
+        """Stops all instance heartbeats and waits until every instance should have expired."""
         world, params = self._world, self.cluster.params
         self._wait(lambda: not self._registrants.outstanding, params.client_timeout_ns + SECOND)
         book = instances_of(world)
-        # Twice: a guard that ends in the middle gives the grace time once more.
+        # The grace period restarts when self-preservation ends, so allow for it twice.
         longest_s = params.ttl_s[1] + 2 * params.grace_s[1] + params.guard_hold_s
         self._wait(
             lambda: not any(state.owned for state in book.now().values()),
@@ -134,11 +136,11 @@ class Endgame:
 
     @property
     def core(self) -> list[Process]:
-        """The chosen, but for those whose removal was on its way and has come."""
+        """The chosen members, except those that a pending change has since removed."""
         return [process for process in self._chosen if not process.removed]
 
     def _able(self) -> list[Process]:
-        """Machines that can run a member that there is."""
+        """Returns the healthy hosts of current members."""
         members = self.cluster.members()
         return [
             process
@@ -147,14 +149,15 @@ class Endgame:
         ]
 
     def _well(self) -> list[Process]:
-        """Machines of members that count, whoever has heard of it."""
+        """Returns the healthy, running members of the latest committed configuration, whether or
+        not they have applied it."""
         members, _ = self._world.decided
         processes = self.cluster.processes.values()
         return [p for p in processes if p.member_id in members and p.is_well and p.alive]
 
     def _majority_is_well(self) -> bool:
-        """Whether a majority can go on of every cluster that counts: of that which somebody has
-        seen decided last, and of those that changes under way would make of it."""
+        """Returns whether healthy members form a majority of the latest committed configuration and
+        of each one that pending changes could produce."""
         members, index = self._world.decided
         voters = [member.id for member in members.values() if not member.is_learner]
         well, counting = self._well(), [voters]
@@ -165,7 +168,7 @@ class Endgame:
         return self._has_all(well, counting)
 
     def _configurations(self) -> list[list[int]]:
-        """The voters of every configuration that is in force, or may come, at some member."""
+        """Returns the voters of every active or pending configuration on any member."""
         found: list[list[int]] = []
         for process in self._able():
             if not process.alive or process.running is None:
@@ -185,7 +188,7 @@ class Endgame:
 
     @staticmethod
     def _has_all(processes: list[Process], configurations: list[list[int]]) -> bool:
-        """Whether these are a majority of each."""
+        """Returns whether the processes form a majority of every configuration."""
         ids = [process.member_id for process in processes]
         return bool(configurations) and all(
             sum(voter in ids for voter in voters) > len(voters) // 2 for voters in configurations
@@ -203,12 +206,12 @@ class Endgame:
         for process in self.cluster.processes.values():
             if process.name in names:
                 continue
-            # Nobody outside may keep some of the core as its quorum and starve the rest of it: a
-            # leader that half of a cluster hears well is one that Raft has no means against.
+            # A member outside the core must not form a quorum with part of the core while starving
+            # the rest. Raft cannot replace a leader that half of the cluster can still reach.
             kinds = [(2, "cut"), (1, "hears only"), (1, "well"), (1, "dead")]
             if self.cluster.params.pre_vote:
-                # Whoever is heard but hears nobody asks for votes for ever; without the round of
-                # questions before an election, nothing in Raft can stop it from getting some.
+                # A member that can send but not receive campaigns indefinitely. Without PreVote,
+                # Raft cannot stop it from winning some votes.
                 kinds += [(1, "heard only")]
             how = chance.weighted(kinds)
             self._world.log(f"outside the core: {process.name} {how}")
@@ -238,15 +241,15 @@ class Endgame:
         return True
 
     def _narrow(self) -> int:
-        """Links are well, and carry little; somebody writes what takes them seconds. Returns how
-        much longer everything may take."""
+        """Throttles the core's links and writes a value that takes seconds to replicate. Returns
+        the extra time to allow for later steps."""
         params, network = self.cluster.params, self.cluster.network
         self._world.fire("narrow links at the end")
         for source, target in permutations((process.name for process in self.core), 2):
             network.narrow(source, target, params.narrow_end)
-        # Its leader is to stay while that is under way.
+        # Let leadership settle, because it must remain stable during the large write.
         self._world.run(self._world.now_ns + _LEADER_ELECTIONS * self._world.election_ns)
-        # Whoever gives up and asks again only makes it worse.
+        # A client that times out and retries would only add load.
         params.client_timeout_ns = max(params.client_timeout_ns, _LARGE_NS)
         smallest = min(process.config.max_request_bytes for process in self.core)
         size = min(params.narrow_end * _LARGE_S, smallest - _ROOM_BYTES)
@@ -258,7 +261,7 @@ class Endgame:
         yield from self._clients.request(_CLIENT + 1, process, Put(b"end", bytes(size_bytes)))
 
     def _core_has_leader(self) -> bool:
-        """Whether all of the core follow the same one, who may be outside if that works."""
+        """Returns whether all core members have the same leader, which may be outside the core."""
         live = self.cluster.live()
         if any(process not in live for process in self.core):
             return False
@@ -269,7 +272,7 @@ class Endgame:
         return leader is not None and leader in live and leader.core.is_leader
 
     def _leader_writes(self) -> bool:
-        """Whoever cannot write should leave its office to others."""
+        """Returns whether the leader's disk works. A leader that cannot write should step down."""
         leader = self.cluster.leader()
         return leader is not None and not leader.disk.hung
 
@@ -281,10 +284,10 @@ class Endgame:
         idle = all(p.core.applier.idle and p.machine.swept for p in self.core)
         return idle and min(applied) == max(applied) == max(commits)
 
-    # ---- work ------------------------------------------------------------------------------
+    # ---- workload
 
     def _serve(self, served: list[int]) -> Script:
-        """Writes and reads at members of the core until enough of each have been answered."""
+        """Alternates writes and reads on core members until `_SERVED` of each succeed."""
         voters = [p for p in self.core if not self.cluster.members()[p.member_id].is_learner]
         for number in range(2 * _SERVED):
             while True:
@@ -299,7 +302,8 @@ class Endgame:
             served.append(number)
 
     def _wait(self, condition: Callable[[], bool], patience_ns: int) -> bool:
-        """Lets the world go on until the condition holds; False when time runs out."""
+        """Runs the simulation until the condition holds. Returns False on a timeout or
+        violation."""
         world = self._world
         deadline_ns = world.now_ns + patience_ns
         while not condition():
@@ -309,12 +313,12 @@ class Endgame:
         return world.violation is None
 
     def _quieten(self) -> None:
-        """Nobody asks for anything any more, and what is under way comes to its end."""
+        """Stops the clients and waits for requests in flight to complete."""
         self._clients.stop()
         self._world.run(self._world.now_ns + self.cluster.params.client_timeout_ns + SECOND)
 
     def _compare(self) -> None:
-        """Members of the core that have applied the same hold the same."""
+        """Checks that core members with the same applied index have the same state."""
         hashes: dict[int, tuple[str, int]] = {}
         for process in self.core:
             applied = process.core.applier.applied_index
@@ -345,7 +349,7 @@ class Endgame:
 
 
 def _changed(voters: list[int], entries: Iterable[Entry]) -> list[list[int]]:
-    """The voters after each change of members among these entries."""
+    """Returns the voter set after each membership change in `entries`."""
     found = []
     for entry in entries:
         if entry.kind != EntryKind.CONF_CHANGE:
@@ -360,7 +364,7 @@ def _changed(voters: list[int], entries: Iterable[Entry]) -> list[list[int]]:
 
 
 def _state_hash(process: Process) -> int:
-    """The hash that members compare, of all that the member holds."""
+    """Returns the hash of the member's complete state."""
     view = process.machine.view()
     try:
         job = view.hash()

@@ -1,8 +1,8 @@
-"""What goes wrong and when: a list of decisions, drawn before anything happens.
+"""The fault schedule, drawn before the run starts, and its execution.
 
-A decision says when and what; whom it hits it decides by a stream of its own when its time comes.
-So one can be left out (`shrink`) and the others still mean the same. `fired` in the world counts
-what really happened, not what was planned.
+A decision fixes the time and kind of a fault. Its target is chosen when it fires, from a separate
+random stream, so `shrink` can drop one decision without affecting the others. The world's `fired`
+counts only faults that took effect.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _ROT_TRIES: Final = 30
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """One thing that is to happen. `number` names it, whatever else is left out."""
+    """A scheduled fault. `number` is stable when other decisions are skipped."""
 
     number: int
     at_ns: int
@@ -48,20 +48,20 @@ class Decision:
 
 
 def plan(params: Params) -> list[Decision]:
-    """All decisions of a seed, by time."""
+    """Returns a seed's fault schedule in time order."""
     decisions: list[tuple[int, str]] = []
     for kind, often in params.rates.items():
         chance = Prng(params.seed).fork(f"plan {kind}")
         thousandths = int(often * params.ticks)
         count = thousandths // 1000 + chance.chance(thousandths % 1000, 1000)
-        # Not in the first second: there should be something to break.
+        # Skip the first second, so that the cluster can start.
         decisions += [(chance.between(SECOND, params.safety_ns), kind) for _ in range(count)]
     decisions.sort()
     return [Decision(number, at_ns, kind) for number, (at_ns, kind) in enumerate(decisions)]
 
 
 class Faults:
-    """Carries the decisions out, restarts what has died, and ends everything when told to."""
+    """Injects the scheduled faults and restarts crashed processes."""
 
     def __init__(
         self,
@@ -80,14 +80,14 @@ class Faults:
         self.paused = False
         """While True, decisions that come due are dropped."""
         self.waits_for = 0
-        """Requests that are not answered: they may change the members yet."""
+        """The number of outstanding requests, which may still change the membership."""
         self._world = cluster.world
         self._network = cluster.network
         self._supervisor = self._world.prng.fork("supervisor")
         self._up_at: dict[str, int] = {}
-        """When a machine that is down is started again."""
+        """The restart time of each host that is down."""
         self._gone: dict[str, None] = {}
-        """Machines whose member is one no more."""
+        """Hosts whose members have been removed."""
         self._undo: dict[int, Callable[[], None]] = {}
         self._undone = 0
         self._decay = Rot(cluster)
@@ -97,7 +97,7 @@ class Faults:
                 self._world.at(decision.at_ns, self._carry_out, decision)
         self._world.after(_SUPERVISED_NS, self._supervise)
 
-    # ---- the frame -------------------------------------------------------------------------
+    # ---- scheduling
 
     @property
     def idle(self) -> bool:
@@ -115,7 +115,7 @@ class Faults:
             self._world.log(f"fault {decision.number} {decision.kind}")
 
     def for_a_while(self, duration_ns: int, undo: Callable[[], None]) -> None:
-        """Takes a fault back after a time, or when all faults end."""
+        """Schedules `undo` to run after `duration_ns`, or earlier if all faults stop."""
         self._undone += 1
         number = self._undone
         self._undo[number] = undo
@@ -127,13 +127,14 @@ class Faults:
             undo()
 
     def forget(self) -> None:
-        """Another cluster begins, on machines of its own choice."""
+        """Resets per-host state when a new cluster replaces the current one."""
         self._up_at.clear()
         self._gone.clear()
         self._decay.rotten.clear()
 
     def end(self) -> None:
-        """All faults stop; what was cut is mended, who sleeps wakes up. The dead come back."""
+        """Stops all faults: heals partitions, resumes paused processes and restarts crashed
+        ones."""
         self.over = True
         for number in list(self._undo):
             self._take_back(number)
@@ -152,7 +153,7 @@ class Faults:
         self._up_at = {name: min(at_ns, now_ns) for name, at_ns in self._up_at.items()}
 
     def _supervise(self) -> None:
-        """Starts what has died, after a while."""
+        """Restarts crashed processes after a random delay."""
         now_ns = self._world.now_ns
         for process in list(self.cluster.processes.values()):
             joins = process.name not in self.cluster.founders
@@ -171,7 +172,7 @@ class Faults:
         self._world.after(_SUPERVISED_NS, self._supervise)
 
     def _is_gone(self, process: Process) -> bool:
-        """Whether it has noticed that its member was removed, which is for ever."""
+        """Returns whether the process has learned that its member was permanently removed."""
         if process.removed and process.name not in self._gone:
             members = self.cluster.members()
             if members and process.member_id not in members:
@@ -182,22 +183,22 @@ class Faults:
         self._up_at[process.name] = self._world.now_ns + duration_ns
 
     def may_lose(self, process: Process) -> bool:
-        """Whether the cluster can do without all that is on this machine's disk."""
+        """Returns whether the cluster can tolerate losing this host's disk."""
         return self._decay.may_lose(process)
 
     def lost(self, process: Process) -> None:
-        """That disk is lost."""
+        """Records the loss of this host's disk."""
         self._decay.rotten[process.name] = None
 
     def victim(self, chance: Prng) -> Process | None:
-        """Some process that is up; the leader more often than its share."""
+        """Picks a random live process, with a bias toward the leader."""
         leader = self.cluster.leader()
         if leader is not None and chance.chance(1, 4):
             return leader
         live = self.cluster.live()
         return chance.pick(live) if live else None
 
-    # ---- ends of processes -----------------------------------------------------------------
+    # ---- crashes and restarts
 
     def _kill(self, chance: Prng) -> bool:
         victim = self.victim(chance)
@@ -214,7 +215,8 @@ class Faults:
         return True
 
     def _crash_at_operation(self, chance: Prng) -> bool:
-        """At some disk operation soon, the first one of a restart included."""
+        """Schedules a crash at an upcoming disk operation, which may be the first after a
+        restart."""
         victim = self.victim(chance)
         if victim is None:
             return False
@@ -222,12 +224,12 @@ class Faults:
         again = chance.chance(1, 3)
         victim.crash_at(chance.below(20), after=chance.chance(1, 2), policy=policy)
         if again:
-            # And once more while it recovers.
+            # Crash again during recovery.
             victim.crash_at_start(chance.below(25), after=chance.chance(1, 2), policy=policy)
         return True
 
     def _crash_at_point(self, chance: Prng) -> bool:
-        """When it next passes a named point of the program, one that is passed in this seed."""
+        """Schedules a crash at a named crash point that this seed has already reached."""
         victim = self.victim(chance)
         names = [name for name in POINTS if self.points.passed[name]]
         if victim is None or not names:
@@ -331,7 +333,7 @@ class Faults:
         return True
 
     def _partial(self, chance: Prng) -> bool:
-        """Some pairs cannot talk, but everybody can talk to somebody."""
+        """Creates a partial partition: some pairs are disconnected, but no host is isolated."""
         names = chance.shuffled(list(self.cluster.processes))
         if len(names) < 3:
             return False
@@ -342,7 +344,8 @@ class Faults:
         return True
 
     def _swizzle(self, chance: Prng) -> bool:
-        """Clogs the links of some machines one after the other, and frees them in another order."""
+        """Clogs the links of several hosts one at a time, then unclogs them in a different
+        order."""
         names = chance.shuffled(list(self.cluster.processes))
         chosen = names[: chance.between(1, max(1, len(names) - 1))]
         released = chance.shuffled(chosen)
@@ -413,11 +416,11 @@ class Faults:
         return True
 
     def _short_disks(self, chance: Prng) -> bool:
-        """So little space is left that members should notice; then some more, and then enough."""
+        """Reduces free space below the low-space threshold, then restores it in two steps."""
         victim = self.victim(chance)
         if victim is None:
             return False
-        # Disks of one size fill up together.
+        # Disks of equal size fill up at the same time.
         for process in self.cluster.live() if chance.chance(1, 4) else [victim]:
             self._run_short(process.disk, chance)
         return True
@@ -432,7 +435,7 @@ class Faults:
         self.for_a_while(end_ns, lambda: disk.leave(None))
 
     def _rot(self, chance: Prng, tries: int = _ROT_TRIES) -> bool:
-        """Damage at rest, as soon as the atlas allows it."""
+        """Corrupts data at rest as soon as the cluster can tolerate it."""
         victims = self._decay.victims()
         if not victims:
             if tries and not self.over:
@@ -442,7 +445,7 @@ class Faults:
         damaged = self._decay.damage(victim, chance)
         if damaged:
             self._world.log(f"{victim.name} rots: {damaged}")
-            # It is noticed when it is read: soon after, or much later.
+            # Corruption is detected only on a read. Usually force one with a restart.
             if chance.chance(2, 3):
                 victim.kill()
         return bool(damaged)
@@ -451,7 +454,7 @@ class Faults:
         if not self.over and self._rot(chance, tries):
             self._world.fire("rot")
 
-    # ---- disturbances ----------------------------------------------------------------------
+    # ---- administrative operations
 
     def _transfer_leader(self, chance: Prng) -> bool:
         leader = self.cluster.leader()
@@ -502,8 +505,8 @@ class Faults:
         return self.operator.churn()
 
     def _old_words(self, chance: Prng) -> bool:
-        """What a follower says is held up until its leader has lost and regained its office; from
-        then on the follower does not hear that leader for a while."""
+        """Delays a follower's messages until its leader has lost and regained leadership, and
+        temporarily blocks the leader's messages to that follower."""
         leader = self.cluster.leader()
         if leader is None:
             return False
@@ -528,11 +531,12 @@ class Faults:
             self._ask(process, _MAINTENANCE + "MoveLeader", request.SerializeToString())
 
     def _two_changes(self, chance: Prng) -> bool:
-        """Two operators who do not know of each other add a member at the same moment."""
+        """Sends two concurrent MemberAdd requests."""
         serving = [p for p in self.cluster.live() if p.serving]
         if not serving or len(self.cluster.members()) + 2 > _MEMBERS_MAX:
             return False
-        # Nobody starts these members, so as a voter one would cost a single voter its quorum.
+        # These members are never started, so adding one as a voter would cost a single-voter
+        # cluster its quorum.
         alone = sum(not each.is_learner for each in self.cluster.members().values()) == 1
         for _ in range(2):
             request = rpc_pb2.MemberAddRequest(
@@ -542,13 +546,13 @@ class Faults:
         return True
 
     def _lost_promotion(self, chance: Prng) -> bool:
-        """The next learner that is made a voter does not hear of it, and the leader dies."""
+        """Hides the next promotion from the promoted learner, and kills the leader."""
         self.operator.before_promotion = lambda learner: self._forsake(learner, chance)
         self.operator.churn()
         return True
 
     def _lost_removal(self, chance: Prng) -> bool:
-        """As soon as the next member is removed, the others lose power."""
+        """Crashes all members just after the next member removal."""
 
         def fail() -> None:
             self._world.fire("power lost after a removal")
@@ -589,7 +593,7 @@ class Faults:
 
 
 def _duration(chance: Prng) -> int:
-    """How long something lasts: mostly short, sometimes many election timeouts."""
+    """Returns a random fault duration: usually short, sometimes many election timeouts."""
     return chance.weighted(
         [
             (4, chance.between(20, 500) * MS),

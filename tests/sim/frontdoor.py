@@ -1,9 +1,8 @@
-"""How simulated clients reach a member: the method table, with a network in between.
+"""The simulated network between clients and members' gRPC method tables.
 
-A call travels for a while, runs on the member's loop, and its answer travels back. What a client
-learns is one of four things: an answer, an error of the server, that the member was never reached
-(so nothing has happened), or that the connection was lost or time ran out (anything may happen
-yet).
+A request is delayed, handled on the member's loop, and its response is delayed again. A client
+observes one of four outcomes: a response, a server error, an unreachable member (the request had no
+effect), or a lost connection or timeout (the request may still take effect).
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _TAKE_BYTES = 64 * 1024
 
 
 class Told(Enum):
-    """What a client learned."""
+    """The outcome of a call, as seen by the client."""
 
     OK = "ok"
     ERROR = "error"
@@ -40,7 +39,7 @@ class Told(Enum):
 
 
 class Answer(NamedTuple):
-    """The end of a call, as its client sees it."""
+    """The result of a call, as seen by the client."""
 
     told: Told
     body: bytes = b""
@@ -48,18 +47,18 @@ class Answer(NamedTuple):
 
     @property
     def effectless(self) -> bool:
-        """Whether the request certainly has no effect and never will."""
+        """Whether the request is guaranteed to have no effect."""
         if self.told is Told.UNREACHED:
             return True
         if self.error is None:
             return False
-        # What a client knows of an error is its code and text; the catalogue says the rest.
+        # A client sees only the code and message, so look the error up in the catalog.
         known = lookup(self.error.code, self.error.message)
         return known is not None and known.outcome_known
 
     @property
     def text(self) -> str:
-        """The error for the history."""
+        """The error message to record in the history."""
         return self.error.message if self.error is not None else self.told.value
 
 
@@ -85,21 +84,21 @@ class _SimCall(Call):
 
 
 class FrontDoor:
-    """All clients' way to all members."""
+    """The network between all clients and all members."""
 
     def __init__(self, world: World, delay_ns: tuple[int, int], loss_rate: int) -> None:
         self.world = world
         self.chance: Prng = world.prng.fork("client network")
         self.loss_rate = loss_rate
-        """Requests or answers lost, per 10,000; set to 0 once faults have stopped."""
+        """Lost requests or responses per 10,000. Set to 0 when faults stop."""
         self._delay_ns = delay_ns
 
     def delay_ns(self) -> int:
-        """How long the next thing takes between a client and a member."""
+        """Returns a random delay for one message between a client and a member."""
         return self.chance.between(*self._delay_ns)
 
     def lost(self) -> bool:
-        """Whether the next thing gets lost."""
+        """Randomly decides whether the next message is lost."""
         if self.loss_rate and self.chance.below(10_000) < self.loss_rate:
             self.world.fire("client message lost")
             return True
@@ -114,16 +113,16 @@ class FrontDoor:
         done: Done,
         badge: Badge = ROOT,
     ) -> None:
-        """Calls a unary method; `done` gets the outcome, once."""
+        """Calls a unary method and passes the result to `done` exactly once."""
         _Exchange(self, process, path, payload, done, badge).begin(timeout_ns)
 
     def crashed(self, process: Process, path: str, error: BaseException) -> None:
-        """A handler raised what no handler should."""
+        """Reports an unexpected exception from a handler as a violation."""
         self.world.violate(Violated("K3", f"{process.name}: {path} raised {error!r}"))
 
 
 class _Exchange:
-    """One unary call under way."""
+    """A unary call in flight."""
 
     def __init__(
         self,
@@ -166,7 +165,7 @@ class _Exchange:
         process.loop.call_soon(self._run)
 
     def _cut_off(self) -> None:
-        """The member has died."""
+        """Fails the call because the member died."""
         door = self._door
         door.world.after(door.delay_ns(), self._end, Answer(Told.LOST))
 
@@ -175,7 +174,7 @@ class _Exchange:
         table = process.table
         method = table.get(self._path) if table is not None else None
         if method is None:
-            self._cut_off()  # It stops serving just now.
+            self._cut_off()  # The member is shutting down.
             return
         assert isinstance(method, UnaryMethod), self._path
         call = _SimCall(self._payload, self._badge, self._answered)
@@ -198,7 +197,7 @@ class _Exchange:
         except EtcdError as error:
             call.fail(error)
         except Exception as error:
-            if not self._process.loop.dead:  # The buried end as they can.
+            if not self._process.loop.dead:  # Ignore errors during teardown.
                 self._door.crashed(self._process, self._path, error)
 
     def _answered(self, body: bytes, error: EtcdError | None) -> None:
@@ -207,7 +206,7 @@ class _Exchange:
             return
         self._process.guests.pop(self._ticket, None)
         if door.lost():
-            return  # The client waits until its time is over.
+            return  # The client will time out.
         if error is None:
             answer = Answer(Told.OK, body)
         else:
@@ -216,10 +215,10 @@ class _Exchange:
 
 
 class Stream:
-    """A bidirectional stream of one client; messages arrive in order, until it ends.
+    """A bidirectional client stream that delivers messages in order.
 
-    `received(bytes)` and `ended(error or None)` are called at the client. A client that does not
-    read (`stalled`) leaves its messages with the member.
+    `received(bytes)` and `ended(error or None)` are called on the client side. While the client is
+    not reading (`stalled`), messages stay queued on the member.
     """
 
     def __init__(
@@ -250,19 +249,19 @@ class Stream:
         self._finish: tuple[EtcdError | None] | None = None
         self._to_member(self._open)
 
-    # the client's side
+    # client side
 
     def send(self, payload: bytes) -> None:
-        """A message to the member."""
+        """Sends a message to the member."""
         self._to_member(self._request, payload)
 
     def read_on(self) -> None:
-        """The client reads again."""
+        """Resumes reading after a stall."""
         self.stalled = False
         self._to_member(self.wake)
 
     def close(self) -> None:
-        """The client leaves."""
+        """Closes the stream from the client side."""
         self._told = True
         self._to_member(self._leave)
 
@@ -296,7 +295,7 @@ class Stream:
             self._told = True
             self._ended(error)
 
-    # the member's side, on its loop
+    # member side, run on the member's loop
 
     def _open(self) -> None:
         table = self.process.table
@@ -328,13 +327,13 @@ class Stream:
             self._close_session()
 
     def wake(self) -> None:
-        """The session has something to send."""
+        """Schedules delivery of the session's queued messages."""
         if not self._pumping and not self._over and self._session is not None:
             self._pumping = True
             self.process.loop.call_soon(self._pump)
 
     def offer(self, message: bytes) -> bool:
-        """Sends a message at once, unless the client does not read."""
+        """Sends a message immediately unless the client is stalled. Returns whether it was sent."""
         if not self.stalled:
             self._to_client(self._tell, message)
         return not self.stalled
@@ -353,7 +352,7 @@ class Stream:
             self._end_with(self._finish[0])
 
     def finish(self, error: EtcdError | None) -> None:
-        """The member ends the stream once everything is sent."""
+        """Closes the stream from the member side after sending all queued messages."""
         if error is not None:
             error = EtcdError(error.code, error.message)
         if self._session is None:
@@ -375,7 +374,7 @@ class Stream:
             session.closed()
 
     def _cut_off(self) -> None:
-        """The member has died."""
+        """Closes the stream because the member died."""
         if not self._over:
             self._over = True
             self._session = None
@@ -383,7 +382,7 @@ class Stream:
 
 
 class ServerStream(Stream):
-    """A stream of answers to one request."""
+    """A server-streaming call."""
 
     def __init__(
         self,
@@ -425,7 +424,7 @@ class ServerStream(Stream):
             detach(error)
             self.finish(error)
         except Exception as error:
-            # (The loops of the living are buried, too, at the end of a seed.)
+            # Live processes' loops are also torn down at the end of a seed.
             if not self._over and not self.process.loop.dead:
                 self._door.crashed(self.process, self._path, error)
         else:

@@ -1,7 +1,7 @@
-"""Machines that are half dead: disks that hang or are gone, narrow links, no descriptor left.
+"""Gray failures: hung or lost disks, throttled links and file descriptor exhaustion.
 
-Nothing here reports an error that says what it is. A member with such a machine may be of no use;
-the others must not suffer from it, and nothing that was acknowledged may be lost.
+None of these reports a clear error. The affected member may become unusable, but the others must
+keep working and no acknowledged write may be lost.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ __all__ = ("Hardware",)
 _POLICIES: Final = tuple(CrashPolicy)
 _DEFRAGMENT: Final = "/etcdserverpb.Maintenance/Defragment"
 _GIVEN_UP_NS: Final = 20 * SECOND
-"""After so long the operator replaces a machine whose disk hangs."""
+"""The time after which the operator replaces a host with a hung disk."""
 
 
 class Hardware:
-    """Kinds of faults for `Faults`, whose methods they use."""
+    """Additional fault kinds for `Faults`."""
 
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
@@ -38,7 +38,7 @@ class Hardware:
     # ---- disks -----------------------------------------------------------------------------
 
     def hanging_disk(self, chance: Prng) -> bool:
-        """What is asked of a disk does not end: for seconds, for minutes, or for good."""
+        """Hangs a disk, temporarily or permanently."""
         leader = self._faults.cluster.leader()
         victim = leader if chance.chance(1, 2) else self._faults.victim(chance)
         if victim is None or victim.disk.hung:
@@ -50,14 +50,14 @@ class Hardware:
             self._world.fire("disk hangs for good")
             self._world.after(_GIVEN_UP_NS, self._give_up, victim)
         else:
-            # Others could not do without several of them for long.
+            # The cluster cannot tolerate several hung disks for long.
             longest_s = chance.pick((5, 30)) if alone else 1
             duration_ns = chance.between(100 * MS, longest_s * SECOND)
             self._faults.for_a_while(duration_ns, victim.free_disk)
         return True
 
     def leader_stall(self, chance: Prng) -> bool:
-        """The leader's disk stalls for about the TTL of a lease."""
+        """Stalls the leader's disk for about one lease TTL."""
         cluster = self._faults.cluster
         leader = cluster.leader()
         if leader is None or any(process.disk.hung for process in cluster.processes.values()):
@@ -67,7 +67,7 @@ class Hardware:
         return True
 
     def slow_defragment(self, chance: Prng) -> bool:
-        """A defragmentation takes seconds, as that of a large store does."""
+        """Starts a defragmentation that takes seconds, as it does on a large store."""
         leader = self._faults.cluster.leader()
         victim = leader if chance.chance(2, 3) else self._faults.victim(chance)
         if victim is None or victim.running is None or not victim.serving:
@@ -80,18 +80,18 @@ class Hardware:
         return True
 
     def _give_up(self, victim: Process) -> None:
-        """The operator has seen enough, and will replace this machine."""
+        """Marks the host for replacement by the operator."""
         victim.spoilt = True
 
     def lost_disk(self, chance: Prng) -> bool:
-        """A machine comes back with an empty disk, and is started as it always was."""
+        """Restarts a host with an empty disk and its original flags."""
         victims = [p for p in self._faults.cluster.live() if self._faults.may_lose(p)]
         if not victims:
             return False
         victim = chance.pick(victims)
         self._faults.lost(victim)
         if chance.chance(1, 2):
-            # The others were hit as well, and take longer: nobody is there to be asked.
+            # The other hosts fail too and restart later, so the empty member has no peer to query.
             for process in self._faults.cluster.live():
                 process.power_loss(chance.pick(_POLICIES))
                 self._faults.stay_down(process, chance.between(1, 10) * SECOND)
@@ -102,7 +102,7 @@ class Hardware:
         return True
 
     def lost_cache(self, chance: Prng) -> bool:
-        """A process dies, and what its disk had not written is gone; the machine runs on."""
+        """Kills a process and drops its disk's page cache without a reboot."""
         victim = self._faults.victim(chance)
         if victim is None:
             return False
@@ -110,10 +110,10 @@ class Hardware:
         victim.disk.lose_cache(chance.pick(_POLICIES))
         return True
 
-    # ---- everything else -------------------------------------------------------------------
+    # ---- other faults
 
     def few_descriptors(self, chance: Prng) -> bool:
-        """Clients take every descriptor that they get, or others on the machine take all."""
+        """Exhausts file descriptors, either through client connections or system-wide."""
         victim = self._faults.victim(chance)
         if victim is None or victim.crowded:
             return False
@@ -131,7 +131,7 @@ class Hardware:
         return True
 
     def narrow_link(self, chance: Prng) -> bool:
-        """One machine's links carry little: entries, pings and heartbeats share it."""
+        """Throttles one host's links, whose bandwidth entries, pings and heartbeats share."""
         victim = self._faults.victim(chance)
         if victim is None:
             return False
@@ -149,7 +149,7 @@ class Hardware:
         return True
 
     def other_settings(self, chance: Prng) -> bool:
-        """One member is started again with other flags than the rest."""
+        """Restarts one member with flags that differ from the other members'."""
         victim = self._faults.victim(chance)
         if victim is None or not victim.serving:
             return False

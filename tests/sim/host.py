@@ -1,4 +1,4 @@
-"""The machine under a simulated member: virtual disk, threads that are events, drawn chance."""
+"""The host of a simulated member: a virtual disk, simulated threads and seeded randomness."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ __all__ = ("SimHost", "SimWorker")
 T = TypeVar("T")
 
 _HANDOVER_NS = (2 * US, 60 * US)
-"""From the loop to a thread, and back."""
+"""The range of delays for a handoff between the loop and a thread."""
 _NEEDS_NO_DISK = "kvstore-answers"
-"""The thread that only puts together what is in memory."""
+"""The name of the worker thread that never accesses the disk."""
 
 
 class _Held:
-    """A data directory that belongs to one process because nobody else knows of it."""
+    """A no-op data directory lock. Simulated directories are never shared."""
 
     def release(self) -> None:
-        """Nobody waits for it."""
+        """Does nothing."""
 
 
 class SimHost:
-    """What `kvstore.store.node.host.Host` asks for, for one incarnation of a process."""
+    """Implements `kvstore.store.node.host.Host` for one process incarnation."""
 
     def __init__(self, process: Process, session: DiskSession) -> None:
         self._process = process
@@ -60,7 +60,7 @@ class SimHost:
         return SimWorker(self._process, name)
 
     def expect_writes(self, log_rests: Callable[[], bool]) -> None:
-        """Time stands still while a simulated loop runs: there is nothing to poll for."""
+        """Does nothing, because simulated time does not advance while the loop runs."""
 
     def wall_s(self) -> float:
         return self._process.clock.wall_s()
@@ -70,10 +70,10 @@ class SimHost:
 
 
 class SimWorker:
-    """A thread as events of the world: one job at a time, each at one instant.
+    """A simulated worker thread that runs one job at a time, each at a single instant.
 
-    The job begins a moment after it was handed over; its report comes when the disk time that it
-    took is over. A crash finds it before, at any disk operation within, or after.
+    A job starts shortly after submission and reports once its disk time has elapsed. A crash can
+    occur before the job, at any of its disk operations, or after it.
     """
 
     def __init__(self, process: Process, name: str) -> None:
@@ -87,7 +87,7 @@ class SimWorker:
         """No job starts before this time."""
 
     def submit(self, job: Callable[[], Any], report: Report) -> None:
-        """Runs `job` after those before it; `report(value, error)` is called on the loop."""
+        """Queues `job`. `report(value, error)` is called on the loop when it completes."""
         self._jobs.append((job, report))
         if not self._busy:
             self._busy = True
@@ -111,7 +111,7 @@ class SimWorker:
             value = job()
         except ProcessDied:
             return
-        except BaseException as raised:  # reported, as a thread does
+        except BaseException as raised:  # passed to `report`, as a real worker does
             error = raised
         finally:
             process.world.acting = None
@@ -126,7 +126,7 @@ class SimWorker:
             process.later(took_ns, self._report, report, value, error)
 
     def _go_on(self, event: Callable[..., None], *args: Any) -> None:
-        """Does what a disk that hung has held up, unless the process is gone."""
+        """Resumes work that a hung disk blocked, unless the process has restarted."""
         if self._process.incarnation == self._incarnation:
             self._process.later(0, event, *args)
 
@@ -138,7 +138,7 @@ class SimWorker:
             self._busy = False
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Runs `job` and returns what it returns; a cancelled caller does not stop the job."""
+        """Runs `job` and returns its result. Canceling the caller does not stop the job."""
         future = self._process.loop.create_future()
 
         def report(value: Any, error: BaseException | None) -> None:
@@ -154,5 +154,5 @@ class SimWorker:
         return result
 
     async def close(self) -> None:
-        """Ends the thread once everything before is done."""
+        """Waits for all queued jobs to complete."""
         await self.run(lambda: None)

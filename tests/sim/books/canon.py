@@ -1,8 +1,8 @@
-"""The history of the state machine as the first process to apply each entry showed it.
+"""The canonical state machine history, as recorded from the first process to apply each entry.
 
-Beside it runs a plain model (tests/unit/store/machine/model.py, a dict for every revision), fed
-with the same entries, so that there is an opinion of what each entry should have done. What a
-process did is read back from its store, not taken from what it says it did.
+A reference model (tests/unit/store/machine/model.py, one dict per revision) applies the same
+entries to predict their effects. Actual effects are read back from the process's store instead of
+being taken from its results.
 """
 
 from __future__ import annotations
@@ -53,28 +53,28 @@ _REQUESTS: dict[int, Any] = {
 }
 _FIRST_REVISION = 1
 _GENESIS = 1
-"""The index behind which every log begins; nothing was applied to get there."""
+"""The index that precedes the first entry of every log."""
 
 
 class Expected(NamedTuple):
-    """What the model says an entry does."""
+    """The reference model's prediction for an entry."""
 
     events: tuple[tuple[int, int, bool, bytes], ...]
-    """(revision, sub, whether it is a deletion, encoded pair)."""
+    """Tuples of (revision, sub-revision, is a deletion, encoded key-value pair)."""
     answer: Any
-    """The response without header; None where the model has no opinion."""
+    """The response without its header, or None if the model does not predict it."""
     error: EtcdError | None
     leases: frozenset[int]
-    """The leases that exist after it."""
+    """The leases that exist after the entry."""
     revoked: tuple[int, ...]
 
 
 class Outcome(NamedTuple):
-    """What the first process to apply an entry got."""
+    """The result of an entry on the first process that applied it."""
 
     entry: Entry
     kind: int
-    """CommandKind; 0 for an empty entry and for a configuration change."""
+    """The CommandKind, or 0 for an empty entry or a configuration change."""
     request_id: int
     before: int
     """The revision before the entry."""
@@ -83,42 +83,42 @@ class Outcome(NamedTuple):
     conf_valid: bool
     changes: tuple[Change, ...]
     expected: Expected | None
-    """None when an alarm had the entry refused, or the model does not cover its kind."""
+    """None if an alarm caused the entry to be rejected, or if the model does not cover its kind."""
     process: str
     shown: bool = True
-    """False: made up for after the process had died; its result is the model's."""
+    """False if the outcome was reconstructed from the model after the process crashed."""
 
 
 class Applied(NamedTuple):
-    """One entry as one process applied it, and as the first one did."""
+    """One process's result for an entry, together with the canonical outcome."""
 
     entry: Entry
     result: Result
     changes: tuple[Change, ...]
     canon: Outcome
     first: bool
-    """This process is the first."""
+    """Whether this process was the first to apply the entry."""
 
 
 def kv_of(encoded: bytes) -> KV:
-    """A stored pair as histories have it."""
+    """Decodes a stored key-value pair into the form that histories use."""
     kv = KeyValue.FromString(encoded)
     return KV(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 class Canon:
-    """Outcomes by index, events by revision, versions by key."""
+    """The canonical history: outcomes by index, events by revision and versions by key."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.outcomes: dict[int, Outcome] = {}
         self.events: dict[int, tuple[Event, ...]] = {}
-        """Revision → its events, with the pairs before them."""
+        """Events by revision, including the previous key-value pairs."""
         self.timeline: dict[bytes, list[tuple[int, KV | None]]] = {}
-        """Key → (revision, the pair from there on; None where it is deleted), ascending."""
+        """For each key, (revision, pair) in ascending order. The pair is None for a deletion."""
         self.model = Model()
         self.users = Users()
-        """Who may do what; entries that are refused for that change nothing."""
+        """The authorization model. Entries that it denies have no effect."""
         self.last_index = 0
         self.last_revision = _FIRST_REVISION
         self.compacted = -1
@@ -126,20 +126,20 @@ class Canon:
         self._revision: dict[str, int] = {}
         self._latest: tuple[str, int, int, list[Applied]] | None = None
 
-    # ---- from the processes ----------------------------------------------------------------
+    # ---- input from processes
 
     def resume(self, p: Process) -> None:
-        """A process goes on from the state of its machine: after a start, or a snapshot.
+        """Resumes tracking a process after it starts or installs a snapshot.
 
-        What it applied in the very moment in which it died, nobody was shown; if it was the only
-        one so far, that is made up for from its log and its store.
+        Entries applied just before a crash are never reported to observers. If no other process has
+        applied them, they are reconstructed from this process's log and store.
         """
         self._revision[p.name] = p.machine.revision
         if max(self.last_index, _GENESIS) < p.machine.applied_index:
             self._catch_up(p)
 
     def inherit(self, earlier: Canon, index: int) -> None:
-        """Starts with the history of an earlier cluster, up to this entry."""
+        """Copies the history of an earlier cluster up to `index`."""
         for number, old in sorted(earlier.outcomes.items()):
             if number <= index:
                 p, expected = self.world.processes[old.process], self._expect(old.entry)
@@ -147,7 +147,7 @@ class Canon:
                 self._book(p, old.entry, result, old.before, old.changes, expected, shown=False)
 
     def shared_revision(self, other: Canon) -> int:
-        """The revision after the last entry that both histories have."""
+        """Returns the revision after the last entry that both histories share."""
         revision = _FIRST_REVISION
         for index, outcome in sorted(self.outcomes.items()):
             if index not in other.outcomes or other.outcomes[index].entry != outcome.entry:
@@ -159,12 +159,12 @@ class Canon:
         machine = p.machine
         entries = entries_between(log_of(p), self.last_index + 1, machine.applied_index)
         if not entries or (self.outcomes and entries[0].index != self.last_index + 1):
-            # Memory keeps less than the disk.
+            # The disk retains more entries than memory does.
             view = p.disk.durable_view()
             scan = scan_log(view, wal_directory(p), keep_after=self.last_index, settle=False)
             entries = [entry for entry in scan.entries if entry.index <= machine.applied_index]
         if not entries or (self.outcomes and entries[0].index != self.last_index + 1):
-            return  # From a snapshot; whoever made it has shown what it holds.
+            return  # The state came from a snapshot, whose creator already reported these entries.
         by_revision = self._read_changes(p, self.last_revision, machine.revision)
         for entry in entries:
             before = self.last_revision
@@ -182,7 +182,7 @@ class Canon:
     def read(
         self, p: Process, entries: Sequence[Entry], results: Sequence[Result]
     ) -> list[Applied]:
-        """What a process has just applied; the work is done once however many ask for it."""
+        """Returns the entries that a process just applied. The result is cached across callers."""
         latest = self._latest
         place = (p.name, p.incarnation, entries[-1].index)
         if latest is not None and latest[:3] == place:
@@ -191,7 +191,7 @@ class Canon:
         try:
             by_revision = self._read_changes(p, before, results[-1].revision)
         except StorageError:
-            return []  # A damaged store tells nothing; its process stops as soon as it looks.
+            return []  # The store is corrupt, and the process stops when it next reads it.
         batch = []
         for entry, result in zip(entries, results, strict=True):
             changes = tuple(
@@ -217,10 +217,10 @@ class Canon:
                     by_revision.setdefault(change.revision, []).append(change)
         return by_revision
 
-    # ---- the history -----------------------------------------------------------------------
+    # ---- history
 
     def _expect(self, entry: Entry) -> Expected | None:
-        """What the model says of an entry; the model has then applied it."""
+        """Applies an entry to the reference model and returns the prediction."""
         command, who = command_in(entry)
         if command is None:
             return None
@@ -233,7 +233,7 @@ class Canon:
         return self._predict(entry, command, who)
 
     def _refused(self, kind: int, payload: bytes) -> bool:
-        """Whether an alarm that is up has a request refused."""
+        """Returns whether an active alarm rejects the request."""
         if refusal(frozenset(self.alarms), kind) is not None:
             return True
         full = any(alarm == NOSPACE for _, alarm in self.alarms)
@@ -322,7 +322,7 @@ class Canon:
         elif kind in _REQUESTS:
             request = _REQUESTS[kind].FromString(payload)
             if kind == CommandKind.LEASE_GRANT and not 0 < request.TTL <= 9_000_000_000:
-                return None  # Bounds of the request, checked where requests are tested.
+                return None  # Request validation has its own tests.
             answer = model.apply(request)
         else:
             return None
@@ -336,24 +336,24 @@ class Canon:
             tuple(sorted(before - leases)),
         )
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- queries
 
     def state_of_key(self, key: bytes, revision: int) -> KV | None:
-        """The pair of a key at a revision."""
+        """Returns the key-value pair at a revision, or None if the key does not exist."""
         timeline = self.timeline.get(key)
         if not timeline:
             return None
-        # A later change of the same revision counts: only whole revisions are visible.
+        # Use the last change within a revision, because revisions are atomic.
         at = bisect_right(timeline, revision, key=_revision_of)
         return timeline[at - 1][1] if at else None
 
     def state_at(self, revision: int) -> dict[bytes, KV]:
-        """All pairs at a revision, in key order."""
+        """Returns all key-value pairs at a revision, in key order."""
         found = ((key, self.state_of_key(key, revision)) for key in sorted(self.timeline))
         return {key: kv for key, kv in found if kv is not None}
 
     def leases_at(self, index: int) -> frozenset[int] | None:
-        """The leases that exist after an entry; None if the model has no opinion that far."""
+        """Returns the leases that exist after an entry, or None if the model cannot tell."""
         while index > 0 and index in self.outcomes:
             expected = self.outcomes[index].expected
             if expected is not None:
@@ -362,12 +362,12 @@ class Canon:
         return None if index > 1 else frozenset()
 
     def revision_at(self, index: int) -> int | None:
-        """The revision after an entry."""
+        """Returns the revision after an entry, or None if the entry is unknown."""
         outcome = self.outcomes.get(index)
         return None if outcome is None else outcome.revision
 
     def witness(self) -> list[tuple[int, tuple[Event, ...]]]:
-        """The event log, as `tests.linear` wants it."""
+        """Returns the event log in the format of `tests.linear`."""
         return sorted(self.events.items())
 
 
@@ -376,5 +376,5 @@ def _revision_of(item: tuple[int, KV | None]) -> int:
 
 
 def canon_of(world: World) -> Canon:
-    """The one history of a world; its invariants are made together and share it."""
+    """Returns the canonical history shared by the world's invariants."""
     return shared(Canon, world)

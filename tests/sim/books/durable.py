@@ -1,9 +1,8 @@
-"""What each process's log holds for certain: read along as its writes are synced.
+"""Tracks the durable contents of each process's WAL as writes are synced.
 
-At a start the durable image is scanned once. From then on a recorder between the log and its
-disk decodes every batch as it is written, and counts it when the sync after it has returned.
-The records are decoded here, by the format's description, not taken from what the product
-says about itself.
+The durable image is scanned once at startup. After that, a recorder between the WAL and its disk
+decodes each written batch and records it when the following sync returns. Records are decoded here
+from the format specification, independently of the product's own accounting.
 """
 
 from __future__ import annotations
@@ -38,15 +37,15 @@ _CHAIN_BYTES = 4
 
 
 class DurableLog:
-    """One process's log as a power loss would leave it."""
+    """The part of a process's WAL that would survive a power loss."""
 
     def __init__(self, hard_state: HardState, base: tuple[int, int], terms: list[int]) -> None:
         self.hard_state = hard_state
         self.base = base
         self.terms = terms
-        """Terms of the entries behind `base`."""
+        """The terms of the entries after `base`."""
         self.failed = ""
-        """Not empty: the disk has reported this error to the process."""
+        """The disk error reported to the process, or an empty string."""
 
     @property
     def last(self) -> int:
@@ -54,18 +53,18 @@ class DurableLog:
         return self.base[0] + len(self.terms)
 
     def term_at(self, index: int) -> int | None:
-        """The term of a durable entry; None if it is before the log or not there."""
+        """Returns the term of a durable entry, or None if the index is outside the log."""
         offset = index - self.base[0] - 1
         if offset == -1:
             return self.base[1]
         return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
     def restart(self, hard_state: HardState, base: tuple[int, int]) -> None:
-        """The log begins anew behind a snapshot."""
+        """Resets the log to start after a snapshot."""
         self.hard_state, self.base, self.terms = hard_state, base, []
 
     def take(self, hard_state: HardState | None, entries: list[tuple[int, int]]) -> None:
-        """A synced batch: (index, term) of its entries replace what was there."""
+        """Records a synced batch. Its (index, term) entries replace any conflicting suffix."""
         if hard_state is not None:
             self.hard_state = hard_state
         if entries:
@@ -75,7 +74,7 @@ class DurableLog:
 
 
 def decode_batch(data: bytes) -> tuple[HardState | None, list[tuple[int, int]]]:
-    """The hard state and the (index, term) of the entries in one batch as it is written."""
+    """Returns the hard state and the entries' (index, term) from an encoded batch."""
     length = HEAD.unpack_from(data)[1]
     at, end = HEAD.size, HEAD.size + length
     hard_state: HardState | None = None
@@ -93,13 +92,13 @@ def decode_batch(data: bytes) -> tuple[HardState | None, list[tuple[int, int]]]:
 
 
 def image_of(p: Process) -> DurableLog:
-    """The log that the durable image of the disk holds."""
+    """Reads the log from the disk's durable image."""
     scan, entries = durable_log(p)
     return DurableLog(scan.hard_state, scan.base, [entry.term for entry in entries])
 
 
 class _File:
-    """One file of the log on its way to the disk."""
+    """A WAL file wrapper that reports synced writes to the recorder."""
 
     def __init__(self, inner: Any, recorder: _Recorder) -> None:
         self._inner = inner
@@ -130,7 +129,7 @@ class _File:
 
 
 class _Recorder:
-    """The log's disk, and what goes through it."""
+    """A wrapper around the WAL's disk that records its operations."""
 
     def __init__(self, inner: Any, log: DurableLog, books: DurableLogs) -> None:
         self._inner = inner
@@ -138,10 +137,10 @@ class _Recorder:
         self._books = books
         self._header: bytes | None = None
         self.after_failure = ""
-        """What the process still asked of this disk after an error."""
+        """A description of the disk operations attempted after an error."""
 
     def carry_out(self, call: Callable[[], Any]) -> Any:
-        """One operation; an error ends all trust."""
+        """Runs a disk operation, and marks the log as failed if it raises."""
         if self._log.failed and not self.after_failure:
             self.after_failure = "wrote or synced"
         try:
@@ -152,7 +151,7 @@ class _Recorder:
             raise
 
     def synced(self, path: Path, data: bytes) -> None:
-        """These bytes of a file are durable."""
+        """Records that `data` is now durable."""
         if data.startswith(HEADER_MAGIC):
             self._header = data[:HEADER_BYTES]
         elif data.startswith(BATCH_MAGIC):
@@ -172,7 +171,8 @@ class _Recorder:
         self._inner.end_bulk()
 
     def sync_dir(self, path: Path) -> None:
-        """Makes the name of a new segment count; one that restarts the log voids the others."""
+        """Syncs the directory, which makes a new segment durable. A restart segment supersedes all
+        earlier ones."""
         self.carry_out(lambda: self._inner.sync_dir(path))
         if self._header is not None:
             header, _ = decode_header(path, self._header)
@@ -186,17 +186,17 @@ class _Recorder:
 
 
 class DurableLogs:
-    """The logs of all processes of a world."""
+    """The durable logs of all processes in a world."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self._logs: dict[str, tuple[int, DurableLog, _Recorder | None]] = {}
         self._ended: dict[int, DurableLog] = {}
         self.failures = 0
-        """Errors that any disk has reported to its log."""
+        """The number of errors that disks have reported to any WAL."""
 
     def begin(self, p: Process) -> None:
-        """A process has started: reads its durable image and listens from now on. Idempotent."""
+        """Reads a started process's durable image and begins recording. Idempotent."""
         known = self._logs.get(p.name)
         if p.config.unsafe_no_fsync or (known is not None and known[0] == p.incarnation):
             return
@@ -209,36 +209,36 @@ class DurableLogs:
         self._logs[p.name] = (p.incarnation, log, recorder)
 
     def end(self, p: Process) -> None:
-        """A process has ended; what its log held is remembered for the next start. Idempotent."""
+        """Saves a stopped process's log for comparison at its next start. Idempotent."""
         known = self._logs.pop(p.name, None)
         if known is not None:
             self._ended[p.member_id] = known[1]
 
     def of(self, p: Process) -> DurableLog | None:
-        """What is durable of a running process; None if that is not followed."""
+        """Returns the durable log of a running process, or None if it is not tracked."""
         known = self._logs.get(p.name)
         return None if known is None or known[0] != p.incarnation else known[1]
 
     def before(self, member_id: int) -> DurableLog | None:
-        """What was durable when this member ended the last time."""
+        """Returns the log that was durable when the member last stopped."""
         return self._ended.get(member_id)
 
     def last_term(self, member_id: int) -> int:
-        """The term of the last entry that a member has on its disk; 0 if that is not known."""
+        """Returns the term of the member's last durable entry, or 0 if unknown."""
         running = (self.of(p) for p in self.world.processes.values() if p.member_id == member_id)
         log = next(filter(None, running), None) or self.before(member_id)
         return 0 if log is None else log.term_at(log.last) or 0
 
     def after_failure(self, p: Process) -> str:
-        """What a process did to its log's disk after that had failed; empty: nothing."""
+        """Describes the process's WAL operations after a disk failure. Empty if there were none."""
         known = self._logs.get(p.name)
         return "" if known is None or known[2] is None else known[2].after_failure
 
     def pretend(self, p: Process, log: DurableLog) -> None:
-        """For tests of the invariants: this is what the disk holds."""
+        """Sets a process's durable log. For tests of the invariants."""
         self._logs[p.name] = (p.incarnation, log, None)
 
 
 def durable_logs(world: World) -> DurableLogs:
-    """The ones of a world; its invariants are made together and share them."""
+    """Returns the durable logs shared by the world's invariants."""
     return shared(DurableLogs, world)

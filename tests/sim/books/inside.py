@@ -1,7 +1,7 @@
-"""Where the invariants look behind the product's public face; nowhere else do they.
+"""Read-only accessors for the product's private state.
 
-What stands here are readings of private fields: they never change anything. If the product is
-rearranged, this file follows, and no invariant has to.
+Invariants access private fields only through this module, so refactoring the product does not
+affect them.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ __all__ = (
 
 
 def command_in(entry: Entry) -> tuple[Command | None, Asker | None]:
-    """The command of an entry, and who asks for it if the entry says so."""
+    """Returns an entry's command, and its principal if the entry has one."""
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None or command.kind != CommandKind.AS_USER:
         return command, None
@@ -66,12 +66,12 @@ def command_in(entry: Entry) -> tuple[Command | None, Asker | None]:
 
 
 def is_up(p: Process) -> bool:
-    """Whether there is a running member to look at (a start takes a while)."""
+    """Returns whether the process is alive and has finished starting."""
     return p.alive and p.running is not None
 
 
 def fingerprint(core: MemberCore) -> tuple[Any, ...]:
-    """Equal as long as nothing of Raft or the state machine has changed that others can see."""
+    """Returns a value that changes whenever observable Raft or state machine state changes."""
     state: State = core.raft._state
     log = state.log
     entries = log._entries
@@ -93,41 +93,40 @@ def fingerprint(core: MemberCore) -> tuple[Any, ...]:
 
 
 def turns(p: Process) -> bool:
-    """Whether its loop still takes turns, not having learned of anything that ends it."""
+    """Returns whether the member's main loop is still running."""
     return bool(p.running is not None and p.running.loop._running)
 
 
 def is_idle(p: Process) -> bool:
-    """Whether everything that has reached the core is worked off, and on its disk."""
+    """Returns whether the core has processed and persisted all its input."""
     core = p.core
     return core.persisting is None and not core._inbox and not core.raft.has_ready()
 
 
 def state_of(p: Process) -> State:
-    """Raft's whole state."""
     state: State = p.raft._state
     return state
 
 
 def log_of(p: Process) -> RaftLog:
-    """Raft's log in memory."""
+    """Returns the in-memory Raft log."""
     return state_of(p).log
 
 
 def entry_at(log: RaftLog, index: int) -> Entry | None:
-    """The entry of this index; None if it is compacted or not there yet."""
+    """Returns the entry at `index`, or None if it is compacted or does not exist yet."""
     offset = index - log.base_index - 1
     return log._entries[offset] if 0 <= offset < len(log._entries) else None
 
 
 def entries_between(log: RaftLog, first: int, last: int) -> Sequence[Entry]:
-    """The entries first … last, as far as they are held."""
+    """Returns the in-memory entries from `first` through `last`."""
     start = max(first - log.base_index - 1, 0)
     return log._entries[start : max(last - log.base_index, 0)]
 
 
 def unapplied_entries(p: Process) -> Sequence[Entry]:
-    """What its log holds behind the state, in memory or on its disk alone."""
+    """Returns the entries after the applied index, including those that are only on disk."""
     log = log_of(p)
     filed: Sequence[Entry] = ()
     if log.applied < log.base_index:
@@ -140,7 +139,7 @@ def unapplied_entries(p: Process) -> Sequence[Entry]:
 
 
 def users_of(p: Process) -> users.State:
-    """Users, roles and tokens of its state machine, in the words of the book."""
+    """Returns the state machine's users, roles and tokens in the authorization model's form."""
     auth = p.machine.auth
     return users.State(
         auth.enabled,
@@ -156,34 +155,34 @@ def users_of(p: Process) -> users.State:
 
 
 def newest_entry(log: RaftLog) -> Entry | None:
-    """The last entry that is held."""
+    """Returns the last in-memory entry, if any."""
     return log._entries[-1] if log._entries else None
 
 
 def progress_of(p: Process) -> dict[int, Progress]:
-    """A leader's followers and itself; empty otherwise."""
+    """Returns the leader's replication progress by member, including itself. Empty for
+    non-leaders."""
     return state_of(p).progress
 
 
 def read_queue(p: Process) -> ReadQueue:
-    """Raft's reads on their way to an index."""
+    """Returns Raft's queue of pending ReadIndex requests."""
     return state_of(p).reads
 
 
 def wal_writer(p: Process) -> Any:
-    """The writing end of the log on disk."""
     return p.wal._writer
 
 
 def wal_directory(p: Process) -> Path:
-    """Where the log's segments lie."""
+    """Returns the directory that holds the WAL segments."""
     directory: Path = wal_writer(p).directory
     return directory
 
 
 def durable_log(p: Process) -> tuple[Scan, Sequence[Entry]]:
-    """What a power loss would leave of the log, as the product's own scanner reads it; read again
-    only when the disk has changed."""
+    """Scans the durable WAL with the product's scanner. The result is cached until the disk
+    changes."""
     disk = p.disk
     if disk.log_found is None or disk.log_found[0] != disk.durable_changes:
         scan = scan_log(disk.durable_view(), wal_directory(p), keep_after=0, settle=False)
@@ -192,18 +191,18 @@ def durable_log(p: Process) -> tuple[Scan, Sequence[Entry]]:
 
 
 def purged_index(p: Process) -> int:
-    """The entry behind which the log on disk begins."""
+    """Returns the index that precedes the first entry on disk."""
     first: int = wal_writer(p)._segments[0].first_index
     return first - 1
 
 
 def snapshot_indexes(p: Process) -> list[int]:
-    """The entries that the snapshot files of this process cover."""
+    """Returns the last index of each of the process's snapshot files."""
     return [int(file.index) for file in p.running.snapshots._files.snapshots()]
 
 
 class _Copy(MemoryWriteTxn):
-    """Another transaction's changes so far; what is written here stays here."""
+    """A private copy of another transaction's uncommitted changes."""
 
     __slots__ = ()
 
@@ -212,8 +211,10 @@ class _Copy(MemoryWriteTxn):
 
 
 def glimpse(machine: Machine) -> View:
-    """The present state, as `Machine.view` gives it, but without what that does first: a judge that
-    had the store committed would be the only one who ever sees it complete."""
+    """Returns a view of the current state without committing the open transaction.
+
+    `Machine.view` commits first, and that side effect of an observer would hide bugs.
+    """
     held = machine._held
     if held is None:
         return machine.view()
@@ -225,17 +226,17 @@ def glimpse(machine: Machine) -> View:
 
 
 def is_readable(p: Process) -> bool:
-    """Whether its store can be looked at: it is open, sound, and not about to be replaced."""
+    """Returns whether the store is open, not corrupt, and not about to be replaced."""
     if not is_up(p) or p.core.jobs.paused or not p.running.opened.files.store_open:
         return False
     try:
         glimpse(p.machine).close()
     except StorageError:
-        return False  # Its process will notice, too, and stop.
+        return False  # The process will detect this too and stop.
     return True
 
 
 def streams_of(p: Process) -> Iterator[tuple[int, int, int]]:
-    """Each watch stream as (queued messages, queued bytes, watchers)."""
+    """Yields (queued messages, queued bytes, watchers) for each watch stream."""
     for stream in p.hub._streams:
         yield len(stream._queue), stream._bytes, len(stream._watchers)

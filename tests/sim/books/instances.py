@@ -1,7 +1,7 @@
-"""What the committed history says of instances and guards, read from the values themselves.
+"""The committed history of service instances and self-preservation state.
 
-The product's catalog, model and lifecycle have no part in it: a value is JSON, and what its
-fields mean is said here a second time.
+The JSON values are interpreted here independently of the product's catalog, model and lifecycle
+code.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ _GOOD = ("UP", "DEGRADED")
 
 
 class State(NamedTuple):
-    """One instance as it stood at some revision."""
+    """The state of an instance at one revision."""
 
     revision: int
     lease: int
     owned: bool
-    """The registry gave it its lease."""
+    """Whether the registry granted the instance's lease."""
     status: str
     silent: bool
     stale: bool
@@ -49,34 +49,34 @@ class State(NamedTuple):
 
     @property
     def routable(self) -> bool:
-        """Whether new requests may go there."""
+        """Whether the instance may receive new requests."""
         return self.status in _GOOD
 
 
 class Step(NamedTuple):
-    """One change of one instance."""
+    """A change to one instance."""
 
     revision: int
     at_ns: int
-    """When the first process applied it."""
+    """The time at which the first process applied the change."""
     name: str
-    """namespace/service/id."""
+    """The instance name, as namespace/service/id."""
     before: State | None
     after: State | None
     why: str
-    """The reason that went to the journal; the kind of the command if it is none of the
-    registry's."""
+    """The reason recorded in the journal, or the command kind if the registry did not make the
+    change."""
     expected_mod: int
     by_registry: bool
 
     @property
     def service(self) -> str:
-        """namespace/service."""
+        """The service name, as namespace/service."""
         return self.name.rpartition("/")[0]
 
 
 def state_of_value(kv: KV) -> State | None:
-    """The instance that a pair holds; None if it is none."""
+    """Parses an instance from a key-value pair. Returns None if the value is not one."""
     try:
         told: Any = json.loads(kv.value)
     except ValueError:
@@ -102,32 +102,33 @@ def state_of_value(kv: KV) -> State | None:
 
 
 class Instances:
-    """Every instance's states by revision, and the notes of guards."""
+    """The state of every instance and every self-preservation record, by revision."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.steps: list[Step] = []
         self.whole = True
-        """False: some entry was shown by nobody; nothing can be said any more."""
+        """False if an entry was never observed, which makes the history unusable."""
         self.proposed: dict[tuple[bytes, int, str], int] = {}
-        """(Key, expected revision, reason) → when a change by that reason was first decided."""
+        """The time of the first proposal for each (key, expected revision, reason)."""
         self.guards: dict[str, list[tuple[int, str]]] = {}
-        """Service → (revision, the state its note says from there on; empty: no note)."""
+        """For each service, a list of (revision, self-preservation state). The state is empty if
+        there is no record."""
         self._canon: Canon = canon_of(world)
         self._next = 2
         self._timeline: dict[str, list[tuple[int, State | None]]] = {}
 
-    # ---- following the history -------------------------------------------------------------
+    # ---- history updates
 
     def follow(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> list[Step]:
-        """Takes in what was applied, if nobody else has; the steps that are new to the caller
-        are those behind the ones it has seen."""
+        """Records newly applied entries and returns all changes so far. Callers track their own
+        position in the list."""
         self._canon.read(p, entries, results)
         self._advance()
         return self.steps
 
     def _advance(self) -> None:
-        """Also what a process did in the moment in which it died: that shows when it is back."""
+        """Processes new outcomes, including those reconstructed after a crash."""
         while self._next <= self._canon.last_index:
             outcome = self._canon.outcomes.get(self._next)
             self._next += 1
@@ -177,10 +178,10 @@ class Instances:
             state = str(json.loads(kv_of(change.kv).value).get("state", ""))
         self.guards.setdefault(service, []).append((change.revision, state))
 
-    # ---- readings --------------------------------------------------------------------------
+    # ---- queries
 
     def at(self, scope: str, revision: int) -> dict[str, State]:
-        """All instances of a service, or of a namespace, or ("*") of all, at a revision."""
+        """Returns the instances at a revision. `scope` is a service, a namespace or "*"."""
         self._advance()
         found: dict[str, State] = {}
         for name, timeline in self._timeline.items():
@@ -192,23 +193,24 @@ class Instances:
         return found
 
     def now(self) -> dict[str, State]:
-        """All instances as of the newest revision."""
+        """Returns all instances at the latest revision."""
         return self.at("*", self._canon.last_revision)
 
     def guard_at(self, service: str, revision: int) -> str:
-        """What the note of a service's guard says at a revision; empty: there is none."""
+        """Returns a service's self-preservation state at a revision, or an empty string."""
         self._advance()
         notes = self.guards.get(service, [])
         at = bisect_right(notes, revision, key=lambda each: each[0])
         return notes[at - 1][1] if at else ""
 
     def decided_ns(self, step: Step) -> int:
-        """When a change of the registry was decided; the time of its commit if nobody saw."""
+        """Returns the time at which a change was proposed, or its commit time if that is
+        unknown."""
         key = _SERVICES + step.name.encode()
         return self.proposed.get((key, step.expected_mod, step.why), step.at_ns)
 
     def observe(self, p: Process) -> None:
-        """Has the batches of a new process noted as they are proposed."""
+        """Patches a new process to record the time at which it proposes each batch."""
         self._canon.resume(p)
         node: Any = p.node
         if node is None or not hasattr(node, "submit_batch"):
@@ -225,5 +227,5 @@ class Instances:
 
 
 def instances_of(world: World) -> Instances:
-    """The one book of a world; its invariants are made together and share it."""
+    """Returns the instance history shared by the world's invariants."""
     return shared(Instances, world)

@@ -1,4 +1,4 @@
-"""Reading a process's store the way a client would, but at once and past the queue."""
+"""Reads a process's store synchronously, bypassing the request queue."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ("kv_hash", "pairs_at", "refusal_at", "running", "state_hash")
 
 
 def running(processes: Any) -> list[Process]:
-    """Those of the world's processes that have a state to look at now."""
+    """Returns the processes whose stores can be read now."""
     return [p for p in processes.values() if not p.outdated and is_readable(p)]
 
 
@@ -30,7 +30,7 @@ def _all_at(p: Process, revision: int) -> RangeResponse:
 
 
 def pairs_at(p: Process, revision: int) -> dict[bytes, KV]:
-    """Every pair at a revision; raises EtcdError for one that cannot be read."""
+    """Returns all key-value pairs at a revision. Raises EtcdError if it cannot be read."""
     return {
         kv.key: KV(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
         for kv in _all_at(p, revision).kvs
@@ -38,7 +38,7 @@ def pairs_at(p: Process, revision: int) -> dict[bytes, KV]:
 
 
 def refusal_at(p: Process, revision: int) -> EtcdError | None:
-    """Why a revision cannot be read; None if it can."""
+    """Returns the error from reading at a revision, or None if the read succeeds."""
     try:
         _all_at(p, revision)
     except EtcdError as error:
@@ -48,13 +48,13 @@ def refusal_at(p: Process, revision: int) -> EtcdError | None:
 
 
 def state_hash(p: Process) -> int:
-    """The hash of everything applied (product's function; equal states have equal ones)."""
+    """Returns the product's hash of the applied state."""
     with glimpse(p.machine) as view:
         return run(view.hash())
 
 
 def kv_hash(p: Process, revision: int = 0) -> tuple[int, int, int]:
-    """(hash, compact revision, revision) of the history, as members compare it."""
+    """Returns (hash, compact revision, revision), as used in the corruption check."""
     with glimpse(p.machine) as view:
         answer = run(view.hash_kv(revision))
         return answer.hash, answer.compact_revision, answer.hash_revision

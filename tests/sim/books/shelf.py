@@ -1,4 +1,4 @@
-"""Where the invariants of one world find the books that they share."""
+"""Per-world singletons for the state that invariants share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Book = TypeVar("Book")
 
 
 def shared(kind: Callable[[World], Book], world: World) -> Book:
-    """The world's only book of this kind; begun when somebody asks for it first."""
+    """Returns the world's instance of `kind`, creating it on first use."""
     books: dict[Any, Any] = world.books
     if kind not in books:
         books[kind] = kind(world)

@@ -1,4 +1,4 @@
-"""What is new in a log since it was last looked at, without going through the whole of it."""
+"""Finds new log entries without rescanning the whole log."""
 
 from __future__ import annotations
 
@@ -21,21 +21,22 @@ class _Seen(NamedTuple):
 
 
 class Tails:
-    """Remembers how every log ended; an entry is known by being the same object.
+    """Tracks the last entry of each log, comparing entries by identity.
 
-    Only what lies above the commit index of the last look can have been replaced: that no
-    committed entry ever is, I8 sees to.
+    Only entries above the previously seen commit index can have been replaced. I8 checks that
+    committed entries never change.
     """
 
     def __init__(self) -> None:
         self._seen: dict[str, _Seen] = {}
 
     def forget(self, p: Process) -> None:
-        """The next look goes through the whole log."""
+        """Discards the process's position, so that the next call scans its whole log."""
         self._seen.pop(p.name, None)
 
     def news(self, p: Process) -> tuple[int, Sequence[Entry]] | None:
-        """(the index from which the log may differ, its entries from there on); None: nothing."""
+        """Returns (first index that may have changed, entries from that index), or None if the log
+        is unchanged."""
         log = log_of(p)
         last, newest = log.last_index, newest_entry(log)
         seen = self._seen.get(p.name)

@@ -1,6 +1,6 @@
-"""Users, roles and tokens as the entries of the log make them, and what a plain reading allows.
+"""Reference model of users, roles, tokens and permissions, derived from the log.
 
-Nothing here is shared with the product but messages, errors, and how an entry is written.
+It shares only protobuf messages, errors and the entry encoding with the product.
 """
 
 from __future__ import annotations
@@ -35,21 +35,22 @@ _OF_MEMBERS: Final = frozenset(
 )
 _FOR_ADMINISTRATORS: Final = (CommandKind.COMPACT, CommandKind.ALARM, CommandKind.AUTH_CHANGE)
 _LAST: Final = b"\xff" * 600
-"""Behind every key."""
+"""A key that sorts after all others."""
 
 
 class User(NamedTuple):
-    """Somebody."""
+    """A user account."""
 
     roles: frozenset[str]
     made: int
     since: int
-    """The auth revisions that made the user, and that set the password."""
+    """`made` is the auth revision that created the user, and `since` the one that set the
+    password."""
     by_password: bool
 
 
 class State(NamedTuple):
-    """All of them after some entry."""
+    """The authentication state after an entry."""
 
     enabled: bool = False
     revision: int = 1
@@ -59,11 +60,11 @@ class State(NamedTuple):
     tokens: Mapping[str, tuple[str, int]] = MappingProxyType({})
 
 
-# ---- what they may do ----------------------------------------------------------------------
+# ---- authorization
 
 
 def _covers(spans: Iterable[tuple[bytes, bytes]], need: Need) -> bool:
-    """Whether ranges that touch or overlap hold a whole one."""
+    """Returns whether the union of `spans` contains the required range."""
     place, last = need.key, _end(need.key, need.range_end)
     for start, end in sorted((key, _end(key, range_end)) for key, range_end in spans):
         if start <= place < end:
@@ -78,7 +79,7 @@ def _end(key: bytes, range_end: bytes) -> bytes:
 
 
 def _is_over(state: State, who: Asker) -> bool:
-    """Whether a login or token is good no more."""
+    """Returns whether a login or token is no longer valid."""
     user = state.users.get(who.user)
     if who.proof is Proof.LOGIN:
         return user is None or who.at < max(user.since, state.since)
@@ -93,7 +94,7 @@ def refusal(
     administers: bool = False,
     watching: bool = False,
 ) -> EtcdError | None:
-    """Why somebody may not do something; None: it is allowed."""
+    """Returns the error that denies the access, or None if it is allowed."""
     if not state.enabled or (who is not None and who.proof is Proof.MEMBER):
         return None
     if who is None:
@@ -101,7 +102,7 @@ def refusal(
     user = state.users.get(who.user)
     if watching:
         if user is not None and who.proof is Proof.LOGIN and who.at < user.made:
-            user = None  # somebody else of the same name
+            user = None  # a different user with the same name
     elif _is_over(state, who):
         return errors.INVALID_AUTH_TOKEN
     if user is not None and "root" in user.roles:
@@ -117,7 +118,7 @@ def refusal(
     return None
 
 
-# ---- what requests need --------------------------------------------------------------------
+# ---- permissions that requests require
 
 
 def _of_put(put: Any, model: Model) -> Iterator[Need]:
@@ -165,7 +166,7 @@ def _needs(command: Command, model: Model) -> Iterator[Need]:
         yield from _of_lease(rpc_pb2.LeaseRevokeRequest.FromString(payload).ID, model)
 
 
-# ---- how they change -----------------------------------------------------------------------
+# ---- state changes
 
 
 def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
@@ -173,7 +174,7 @@ def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 
 def _changed(state: State, payload: bytes) -> State | None:
-    """The state after a change; None if the change is refused."""
+    """Returns the state after a change, or None if the change is rejected."""
     change, body = Change(payload[0]), payload[1:]
     if change in (Change.ENABLE, Change.DISABLE):
         return _switched(state, change is Change.ENABLE)
@@ -275,38 +276,41 @@ def _with_role(state: State, change: Change, body: bytes) -> State | None:
 
 
 class Users:
-    """The states by index; `canon.py` shows it each entry once, in order."""
+    """The authentication state by log index. The canonical history passes it each entry once, in
+    order."""
 
     def __init__(self) -> None:
         self.verdicts: dict[int, EtcdError | None] = {}
-        """Why an entry is refused for want of rights, or that it is not. Only of those that came
-        while authentication was on, and that no alarm had refused."""
+        """The authorization error for each index, or None if the entry was allowed. Includes only
+        entries applied with authentication enabled and not rejected by an alarm."""
         self._indexes: list[int] = [0]
         self._states: list[State] = [State()]
 
     @property
     def now(self) -> State:
-        """After the last entry."""
+        """The state after the last entry."""
         return self._states[-1]
 
     def at(self, index: int) -> State:
-        """After this entry."""
+        """Returns the state after the entry at `index`."""
         return self._states[bisect_right(self._indexes, index) - 1]
 
     def between(self, first: int, last: int) -> list[State]:
-        """Those that held after any of these entries."""
+        """Returns every state that was current after an entry from `first` through `last`."""
         return self._states[
             bisect_right(self._indexes, first) - 1 : bisect_right(self._indexes, last)
         ]
 
     def is_over(self, who: Asker | None) -> bool:
-        """Whether somebody's identity is none any more; that is looked at before all else."""
+        """Returns whether the principal's credentials are no longer valid. This check precedes all
+        others."""
         return self.now.enabled and who is not None and _is_over(self.now, who)
 
     def judge(
         self, index: int, command: Command, who: Asker | None, model: Model
     ) -> EtcdError | None:
-        """Whether an entry is refused; if it is not, a change of users takes effect."""
+        """Returns the error that denies an entry, if any. Applies allowed authentication
+        changes."""
         kind = command.kind
         refused = None
         if self.now.enabled:
@@ -328,7 +332,7 @@ class Users:
         return refused
 
     def may_change(self, item: BatchItem, who: Asker | None, model: Model) -> bool:
-        """Whether an item of a batch is allowed."""
+        """Returns whether a batch item is allowed."""
         needs = [Need(True, item.key)]
         if item.action == BatchAction.PUT_LEASE:
             needs += _of_lease(item.lease, model)

@@ -1,4 +1,4 @@
-"""What the invariants of watches share: one memory per watch, and the events it is owed."""
+"""Helpers for the watch invariants: per-watch state and expected events."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ M = TypeVar("M")
 
 
 class Memories(Generic[M]):
-    """A memory for each watch; the record is kept, so that its place is not taken by another."""
+    """Per-watch state. Holds a reference to each record so that its `id` is not reused."""
 
     def __init__(self, make: Callable[[WatchRecord], M]) -> None:
         self._make = make
         self._of: dict[int, tuple[WatchRecord, M]] = {}
 
     def of(self, record: WatchRecord) -> M:
-        """The memory of this very watch."""
+        """Returns the state for this watch, creating it if needed."""
         found = self._of.get(id(record))
         if found is None:
             found = self._of[id(record)] = (record, self._make(record))
@@ -31,16 +31,16 @@ class Memories(Generic[M]):
 
 
 class Delivered:
-    """How far a watch has been served, as its client can tell."""
+    """The progress of a watch, as seen by its client."""
 
     def __init__(self, record: WatchRecord) -> None:
         self.position = record.start_revision - 1
-        """Everything up to here was handed over, or was never owed; -1: not known yet."""
+        """The revision through which all expected events were delivered, or -1 if unknown."""
         self.pieces: list[Event] = []
-        """Events of fragments whose last piece has not come."""
+        """Buffered events of an incomplete fragmented response."""
 
     def take(self, response: WatchResponse) -> tuple[Event, ...] | None:
-        """The events of a whole response; None while pieces of it are missing."""
+        """Returns the events of a complete response, or None while fragments are missing."""
         if response.created and self.position < 0:
             self.position = response.revision
         self.pieces += response.events
@@ -51,12 +51,12 @@ class Delivered:
 
 
 def delivered_before(record: WatchRecord) -> Delivered:
-    """A fresh memory."""
+    """Returns the initial progress of a watch."""
     return Delivered(record)
 
 
 def owed(canon: Canon, record: WatchRecord, after: int, upto: int) -> list[Event]:
-    """The events of after < revision ≤ upto in the range of a watch, its filters applied."""
+    """Returns the events with after < revision ≤ upto that match the watch's range and filters."""
     return [
         event
         for revision in range(after + 1, upto + 1)
@@ -66,7 +66,7 @@ def owed(canon: Canon, record: WatchRecord, after: int, upto: int) -> list[Event
 
 
 def name_of(record: WatchRecord) -> str:
-    """A watch in words."""
+    """Describes a watch for violation messages."""
     return (
         f"the watch of client {record.client} on {record.key!r}"
         f"{'' if record.end is None else f' … {record.end!r}'} from {record.start_revision}"

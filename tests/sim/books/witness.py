@@ -1,4 +1,4 @@
-"""The committed entries by index, as the first process told them: what everybody is held to."""
+"""The reference log: committed entries by index, as first reported by any process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ("Conflict", "Witness", "witness_of")
 
 
 class Conflict(NamedTuple):
-    """Two processes hold different entries committed at one index."""
+    """Two different entries committed at the same index."""
 
     process: str
     found: Entry
@@ -26,30 +26,31 @@ class Conflict(NamedTuple):
 
 
 class Witness:
-    """Grows with every step of any process; never asks a process whether it is right."""
+    """The committed log, extended after every process step."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.entries: dict[int, Entry] = {}
         self.last = 0
-        """The highest index that anybody called committed."""
+        """The highest index that any process has reported as committed."""
         self.reported: dict[int, int] = {}
-        """Term of the process that told it → the highest index that was news in that term."""
+        """For each term, the highest index first reported as committed in that term."""
         self.changes: list[int] = []
         """Indexes of committed membership changes, ascending."""
         self.confs: dict[int, ConfState] = {}
-        """Index of a membership change → the configuration after it."""
+        """The configuration after each membership change, by index."""
         self.conflict: Conflict | None = None
         self._commit: dict[str, int] = {}
         self._probe: dict[str, int] = {}
 
     def forget(self, p: Process) -> None:
-        """A process starts: all of its log that is committed is looked at again."""
+        """Resets a restarted process's position, so that its committed entries are checked
+        again."""
         self._commit[p.name] = 0
         self._probe.pop(p.name, None)
 
     def follow(self, p: Process) -> None:
-        """Takes in what this process calls committed; call it as often as you like."""
+        """Records the entries that this process considers committed. Idempotent."""
         log = log_of(p)
         commit = log.commit
         before = self._commit.get(p.name, 0)
@@ -63,7 +64,8 @@ class Witness:
         self._note(p, entries_between(log, self.last + 1, commit), commit)
 
     def take(self, p: Process, entries: Sequence[Entry]) -> None:
-        """What a process applies is committed; it may be gone from memory before its next step."""
+        """Records applied entries as committed, because they may be compacted before the next
+        step."""
         for entry in entries:
             known = self.entries.setdefault(entry.index, entry)
             if known is not entry and known != entry:
@@ -80,7 +82,7 @@ class Witness:
             self.reported[term] = max(self.reported.get(term, 0), commit)
 
     def probe(self, p: Process) -> None:
-        """Looks at one old committed entry again, another one each time."""
+        """Rechecks one older committed entry, a different one on each call."""
         log = log_of(p)
         at = self._probe.get(p.name, 0) - 1
         if at <= log.base_index:
@@ -91,28 +93,28 @@ class Witness:
             self.conflict = self.conflict or Conflict(p.name, found, known)
 
     def term_at(self, index: int) -> int | None:
-        """The term of a committed entry; None if nobody has told it."""
+        """Returns the term of a committed entry, or None if it has not been reported."""
         entry = self.entries.get(index)
         return None if entry is None else entry.term
 
     def committed_before(self, term: int) -> int:
-        """The highest index that was known to be committed in some earlier term."""
+        """Returns the highest index known to be committed in a term before `term`."""
         return max((index for told, index in self.reported.items() if told < term), default=0)
 
     def adopt(self, index: int, conf: ConfState) -> None:
-        """A process starts from a state that nobody has lived to tell of: a lone voter can have
-        died between committing to its store and the next step."""
+        """Records a recovered configuration that was never observed. A single voter can crash
+        between its store commit and its next step."""
         if index not in self.entries:
             if index not in self.changes:
                 insort(self.changes, index)
             self.confs.setdefault(index, conf)
 
     def conf_at(self, index: int) -> ConfState | None:
-        """The configuration in force after `index`, as far as somebody has shown it."""
+        """Returns the configuration in effect after `index`, or None if it was not observed."""
         change = max((at for at in self.changes if at <= index), default=0)
         return self.confs.get(change)
 
 
 def witness_of(world: World) -> Witness:
-    """The one list of a world; its invariants are made together and share it."""
+    """Returns the committed log shared by the world's invariants."""
     return shared(Witness, world)

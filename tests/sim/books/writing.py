@@ -1,4 +1,4 @@
-"""What a request would write: the values by which it is known in the history."""
+"""Extracts the values that a request may write, which identify it in the history."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ("values_written",)
 
 
 def values_written(request: Any) -> Iterator[tuple[bytes, bytes]]:
-    """(key, value) of every put that a request could make."""
+    """Yields (key, value) for every put that the request could perform."""
     if isinstance(request, Put):
         yield request.key, request.value
     elif isinstance(request, Txn):

@@ -1,7 +1,7 @@
-"""The promises that the simulator holds the product to, one file each.
+"""The invariants that the simulator checks, one per file.
 
-`ALL` has them in the order of their numbers, the oracle last. README.md says which are not here
-yet, and why.
+`ALL` lists them in numerical order, followed by the oracle. README.md explains which ones are not
+implemented.
 """
 
 from __future__ import annotations
