@@ -89,7 +89,7 @@ class Caller:
             else None,
         )
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.support.grpc_programs"],
+            [sys.executable, "-m", __name__],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "GRPC_XDS_BOOTSTRAP_CONFIG": json.dumps(file)},

@@ -22,7 +22,7 @@ def within_s(seconds: float) -> float:
     return seconds if os.environ.get(QUIET) else seconds * PATIENCE
 
 
-def until(holds: Callable[[], object], what: str = "it", timeout_s: float = 15.0) -> None:
+def until(holds: Callable[[], object], what: str = "condition", timeout_s: float = 15.0) -> None:
     """Returns once something is so; fails with what was waited for."""
     deadline = time.monotonic() + within_s(timeout_s)
     pause_s = 0.005
