@@ -1,4 +1,4 @@
-"""A power loss, played on the files of a member that was killed: what it may leave behind."""
+"""Simulates the effects of a power loss on the files of a killed member."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def store_path(data_dir: Path) -> Path:
 
 
 def another_boot(data_dir: Path) -> None:
-    """As if the machine had restarted since: the mark names a boot that is not this one."""
+    """Simulates a host reboot by writing a different boot ID into the store's marker file."""
     mark = data_dir / "member" / "db" / "store.mark"
     state, boot = msgpack.unpackb(mark.read_bytes()[4:])
     assert (state, bool(boot)) == ("in use", True)
@@ -28,7 +28,7 @@ def another_boot(data_dir: Path) -> None:
 
 
 def scramble_store(data_dir: Path, seed: int = 5) -> None:
-    """Pages of different ages: what a power loss may leave of a file that was not synced."""
+    """Overwrites random pages, as a power loss can do to a file that was not synced."""
     chance = random.Random(seed)
     data = bytearray(store_path(data_dir).read_bytes())
     pages = range(0, len(data) - _PAGE_BYTES, _PAGE_BYTES)
@@ -43,13 +43,13 @@ def newest_segment(data_dir: Path) -> Path:
 
 
 def log_end(data_dir: Path) -> int:
-    """Where the last sector that holds anything ends, in the newest segment."""
+    """Returns the end offset of the last nonempty sector in the newest segment."""
     used = len(newest_segment(data_dir).read_bytes().rstrip(b"\0"))
     return -(-used // _SECTOR_BYTES) * _SECTOR_BYTES
 
 
 def tear_log(data_dir: Path) -> None:
-    """Of the last write, which was never synced, the last sector did not reach the disk."""
+    """Simulates a torn write by zeroing the last sector of the WAL."""
     end = log_end(data_dir)
     with newest_segment(data_dir).open("r+b") as file:
         file.seek(end - _SECTOR_BYTES)

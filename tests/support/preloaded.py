@@ -1,9 +1,9 @@
-"""Commands of ours without the half second in which Python imports them.
+"""Starts `kvstore` commands without the half second that Python needs to import them.
 
-From `install` on, `subprocess` gives each `python -m kvstore.cli.main …` to a process that has done
-so already (`tests.support.preloader`) and becomes the command. For the test it is the same: a child
-with a pid, streams, signals and an exit code. Whoever asks how a start goes (what is imported and
-when, how much memory it takes) is marked `fresh` and gets a new interpreter.
+After `install`, `subprocess` hands every `python -m kvstore.cli.main …` to a fork server that has
+already imported the code (`tests.support.preloader`). The test still sees an ordinary child with a
+PID, streams, signals and an exit code. Tests of startup behavior (imports, memory use) are marked
+`fresh` and get a new interpreter.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ("fresh", "install", "install_copying", "shell_command")
 
 _COMMAND = [sys.executable, "-m", preloader.COMMAND]
 _INTERPRETERS_OWN = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC")
-"""Variables that Python reads as it starts: who changes one gets a new interpreter."""
+"""Prefixes of variables that Python reads at startup. Changing one requires a new interpreter."""
 
 _Popen = subprocess.Popen
 _arguments = inspect.signature(_Popen._execute_child)  # type: ignore[attr-defined]
@@ -38,7 +38,7 @@ _wanted = True
 
 
 class _Preloader:
-    """The process, and the socket that leads to it."""
+    """The preloader process and its socket."""
 
     def __init__(self) -> None:
         self.variables = _read_at_start(os.environ)
@@ -55,16 +55,16 @@ class _Preloader:
         atexit.register(self._end)
 
     def suits(self, variables: Mapping[str, str]) -> bool:
-        """Whether Python would start there as it has here."""
+        """Returns whether the startup variables match the preloader's."""
         return _read_at_start(variables) == self.variables
 
     def ask(self, request: dict[str, Any], streams: list[int]) -> int:
-        """The pid of the command, a child of this process."""
+        """Starts the command as a child of this process and returns its PID."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(self.path)
             message = json.dumps(request).encode() + b"\n"
             sent = socket.send_fds(connection, [message], streams)
-            if sent < len(message):  # who has it all may have answered and gone
+            if sent < len(message):  # after a full send, the preloader may have closed
                 connection.sendall(message[sent:])
             return int(connection.recv(20))
 
@@ -75,7 +75,7 @@ class _Preloader:
 
 
 class _Itself:
-    """In a preloaded command that starts others: they are copies of it."""
+    """Forks the current process. Used when a preloaded command starts other commands."""
 
     def suits(self, _: Mapping[str, str]) -> bool:
         return True
@@ -88,7 +88,7 @@ _preloader: _Preloader | _Itself | None = None
 
 
 class _Preloaded(_Popen):  # type: ignore[type-arg]
-    """`subprocess.Popen`, whose commands of ours come from the preloader."""
+    """A `subprocess.Popen` that starts `kvstore` commands through the preloader."""
 
     def _execute_child(self, *arguments: Any) -> None:
         call = _arguments.bind(self, *arguments).arguments
@@ -115,12 +115,12 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
 
 
 def install() -> None:
-    """Has this process start commands of ours that way."""
+    """Makes `subprocess` use the preloader."""
     subprocess.Popen = _Preloaded  # type: ignore[misc]
 
 
 def install_copying() -> None:
-    """Has this process, a preloaded command, become the commands that it starts."""
+    """Makes this preloaded command fork itself to start further commands."""
     global _preloader
     _preloader = _Itself()
     install()
@@ -128,7 +128,7 @@ def install_copying() -> None:
 
 @contextmanager
 def fresh() -> Iterator[None]:
-    """Until it ends, commands are new interpreters, as everywhere else."""
+    """Starts commands in new interpreters for the duration of the block."""
     global _wanted
     _wanted, before = False, _wanted
     try:
@@ -138,9 +138,9 @@ def fresh() -> Iterator[None]:
 
 
 def shell_command() -> str:
-    """`kvstore` for a shell script: a small program that asks the preloader, and waits.
+    """Returns a `kvstore` command for shell scripts that delegates to the preloader.
 
-    Scripts limit the time of their commands, so that none of them may be the first.
+    Warms up the preloader first, because scripts run their commands with timeouts.
     """
     started = _started()
     assert isinstance(started, _Preloader)
@@ -163,7 +163,7 @@ def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _suits(call: Mapping[str, Any]) -> bool:
-    """Whether the command is ours, and asks for nothing that only a new process can have."""
+    """Returns whether this is a `kvstore` command with no options that need a new process."""
     args = call["args"]
     if not _wanted or not isinstance(args, list | tuple) or list(args[:3]) != _COMMAND:
         return False

@@ -1,7 +1,7 @@
-"""`kvstore` in a shell script of the tests: `python preloaded_command.py SOCKET ARGUMENT…`.
+"""`kvstore` for shell scripts in tests: `python preloaded_command.py SOCKET ARGUMENT…`.
 
-Asks the preloader for the command, passes signals on to it, and ends as it did. It does without
-`json`, `signal` and `socket`, which take twice as long to import as Python to start.
+Starts the command through the preloader, forwards signals, and exits with the command's status. It
+avoids `json`, `signal` and `socket`, whose import takes twice as long as Python's startup.
 """
 
 import _signal
@@ -20,7 +20,7 @@ message = (
 streams = b"".join(number.to_bytes(4, sys.byteorder) for number in (0, 1, 2))
 rights = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)]
 sent = connection.sendmsg([message], rights)
-if sent < len(message):  # who has it all may have answered and gone
+if sent < len(message):  # after a full send, the preloader may have closed
     connection.sendall(message[sent:])
 pid, *rest = connection.recv(20).split()
 for number in (_signal.SIGTERM, _signal.SIGINT, _signal.SIGHUP):

@@ -1,10 +1,10 @@
-"""A process that has imported `kvstore` and becomes its commands: 20 ms of CPU each, not 500.
+"""A fork server with `kvstore` already imported, which cuts a command's CPU time from 500 to 20 ms.
 
-Started by `tests.support.preloaded`, which says who asks. For each request it forks, and the copy
-becomes the command, with the caller's arguments, environment, directory and streams.
+`tests.support.preloaded` starts it and sends the requests. For each request it forks, and the child
+runs the command with the caller's arguments, environment, directory and streams.
 
-A copy costs 10 ms, so there is one for each command and none between: Linux can make it a child of
-whoever has started the preloader.
+A fork costs 10 ms, so there is no intermediate process: on Linux, the command becomes a direct
+child of the process that started the preloader.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from typing import Any, NoReturn
 COMMAND = "kvstore.cli.main"
 PACKAGES = ("kvstore.cli", "kvstore.client", "kvstore.server", "kvstore.agent")
 PACKAGES += tuple(f"kvstore.doors.{name}" for name in ("dns", "http", "json"))
-"""Other gateways are for few tests, and take as long as all of these."""
+"""The other front ends are needed by few tests and would double the import time."""
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
 REQUEST_BYTES_MAX = 1 << 20
 
 _CLONE = {"x86_64": 56, "aarch64": 220}
-"""The system call's number."""
+"""The number of the `clone` system call by architecture."""
 _CLONE_CHILD_CLEARTID, _CLONE_CHILD_SETTID, _CLONE_PARENT = 0x200000, 0x1000000, 0x8000
 _PR_GET_TID_ADDRESS = 40
 SUPPORTED = sys.platform == "linux" and platform.machine() in _CLONE
 
 
 def preload() -> None:
-    """Imports whatever a command may import, at once or in a thread while it runs."""
+    """Imports everything that a command may import, including its lazy imports."""
     sys.argv = ["-m"]
     for package in PACKAGES:
         for found in pkgutil.walk_packages(
@@ -58,7 +58,7 @@ def preload() -> None:
 
 
 def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
-    """Runs the command in this process, and ends it as the command does."""
+    """Runs the command in this process and exits with its status."""
     signal.set_wakeup_fd(-1)
     for number in (signal.SIGINT, signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)
@@ -90,7 +90,7 @@ def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
         code = 1
     if isinstance(code, str):
         print(code, file=sys.stderr)
-    # As Python ends, except that it would also take apart, and so copy, all that was imported.
+    # Shut down like Python, but skip module teardown, which would copy all shared pages.
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     with suppress(OSError, ValueError):
@@ -100,10 +100,10 @@ def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
 
 
 def fork_a_sibling() -> int:
-    """`os.fork`, but the copy is a child of this process's parent."""
+    """Like `os.fork`, but the new process is a child of this process's parent."""
     libc, python = ctypes.PyDLL(None, use_errno=True), ctypes.pythonapi
     own = ctypes.c_void_p()
-    """Where the C library keeps the thread's id, which differs in the copy."""
+    """The address at which libc caches the thread ID, which must be updated in the child."""
     libc.prctl(_PR_GET_TID_ADDRESS, ctypes.byref(own), 0, 0, 0)
     flags = _CLONE_PARENT | signal.SIGCHLD
     if own.value:
@@ -123,15 +123,15 @@ def fork_a_sibling() -> int:
 
 
 def take(connection: socket.socket) -> int | None:
-    """Answers one request with the command's pid.
+    """Starts the requested command and replies with its PID.
 
-    Who cannot be its parent waits at the connection for its end: returns the pid then.
+    Returns the PID if the client cannot adopt the process and waits for its exit code instead.
     """
     message, streams, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)
     while not message.endswith(b"\n"):
         more = connection.recv(REQUEST_BYTES_MAX)
         if not more:
-            raise ConnectionError("who asks is gone")
+            raise ConnectionError("the client disconnected")
         message += more
     request = json.loads(message)
     pid = fork_a_sibling() if request["adopt"] else os.fork()
@@ -139,34 +139,31 @@ def take(connection: socket.socket) -> int | None:
         become(request, streams)
     for stream in streams:
         os.close(stream)
-    with suppress(ConnectionError):  # who asked may have been killed
+    with suppress(ConnectionError):  # the client may have been killed
         connection.sendall(b"%d" % pid)
     return None if request["adopt"] else pid
 
 
 def tell(connection: socket.socket, pid: int) -> None:
-    """Tells who waits how the command ended."""
+    """Sends the command's exit code to the waiting client."""
     _, status = os.waitpid(pid, 0)
     with connection, suppress(ConnectionError):
         connection.sendall(b" %d" % os.waitstatus_to_exitcode(status))
 
 
 def main() -> None:
-    """Serves the socket that is given until the process at the other end of stdin has ended.
-
-    However that was, nothing is left of the socket's directory.
-    """
+    """Serves the inherited socket until stdin is closed, then removes the socket's directory."""
     calls = socket.socket(fileno=int(sys.argv[1]))
     preload()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     waiting: dict[int, tuple[socket.socket, int]] = {}
-    """By the descriptor that tells of a command's end: who waits for it, and its pid."""
+    """The waiting client and the PID of each command, by pidfd."""
     while True:
         callers = [connection for connection, _ in waiting.values()]
         ready, _, _ = select.select([calls, 0, *waiting, *callers], [], [])
         for ended, (connection, pid) in list(waiting.items()):
-            if connection in ready:  # who waited is gone
+            if connection in ready:  # the client disconnected
                 os.kill(pid, signal.SIGKILL)
             if connection in ready or ended in ready:
                 del waiting[ended]

@@ -1,7 +1,7 @@
-"""Recipes' programs as actors on the real state machine: one step of one actor at a time.
+"""Runs recipe generators as actors against the real state machine, one step at a time.
 
-No server, thread or clock: who goes next is chosen by the test, so a property test can try any
-interleaving of any number of clients, and end leases in between.
+There is no server, thread or clock. The test chooses which actor runs next, so a property test can
+try any interleaving of clients and expire leases between steps.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ __all__ = ("Actor", "FakeLease", "Store")
 
 
 class FakeLease:
-    """A lease of a client that learns of its end when the test says so."""
+    """A client's lease, which is reported as lost when the test decides."""
 
     def __init__(self, lease_id: int) -> None:
         self.id = lease_id
         self.lost = False
 
     def on_lost(self, callback: Callable[[], None]) -> None:
-        """Nobody is called: `Actor.runnable` looks."""
+        """Does nothing, because `Actor.runnable` polls the lease."""
 
     def off_lost(self, callback: Callable[[], None]) -> None:
-        """As above."""
+        """Does nothing, like `on_lost`."""
 
 
 class _History:
-    """Takes the place of the hub: remembers every change."""
+    """Replaces the watch hub and records every change."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -56,7 +56,7 @@ class _History:
 
 
 class Store:
-    """The state machine, and what recipes ask of it."""
+    """The state machine with the operations that recipes need."""
 
     def __init__(self) -> None:
         self._node = LocalNode()
@@ -70,7 +70,7 @@ class Store:
         return FakeLease(self._leases)
 
     def revoke(self, lease_id: int) -> None:
-        """End a lease and delete its keys; also one that has ended already."""
+        """Revokes a lease and deletes its keys. A missing lease is ignored."""
         try:
             self._write(CommandKind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
         except KvError as error:
@@ -94,7 +94,7 @@ class Store:
         return call.convert(call.method.response.FromString(header + answer.body))
 
     def happened(self, wait: WaitDeleted | WaitChange) -> bool:
-        """Whether a watch would have ended the wait."""
+        """Returns whether a watch would have completed the wait."""
         create = wait.request()
         key, end = create.key, create.range_end
         for change in self._history.changes:
@@ -122,7 +122,7 @@ def _answer(ask: Callable[[Any], None]) -> Any:
 
 
 class Actor:
-    """One client that carries out one program after the other."""
+    """A client that runs one recipe generator at a time."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -130,7 +130,7 @@ class Actor:
         self._step: Any = None
         self._limits = UNLIMITED
         self.lease: FakeLease | None = None
-        """The last one it was granted."""
+        """The most recently granted lease."""
         self.result: Any = None
         self.error: BaseException | None = None
 
@@ -140,7 +140,7 @@ class Actor:
 
     @property
     def waits_for(self) -> WaitDeleted | WaitChange | None:
-        """What it waits for, if that has not happened."""
+        """The pending wait, or None if the actor is not blocked."""
         waiting = isinstance(self._step, WaitDeleted | WaitChange)
         return self._step if waiting and not self.runnable else None
 
@@ -159,7 +159,7 @@ class Actor:
         self._advance(lambda: next(program))
 
     def go(self) -> None:
-        """Do one step; it must be runnable."""
+        """Runs one step. The actor must be runnable."""
         program = self._program
         assert program is not None
         try:
@@ -171,7 +171,7 @@ class Actor:
             self._advance(lambda: program.send(answer))
 
     def die(self) -> None:
-        """Its lease ends; it learns of it at its next step."""
+        """Expires the actor's lease. The actor notices at its next step."""
         assert self.lease is not None
         self._store.revoke(self.lease.id)
         self.lease.lost = True

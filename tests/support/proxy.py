@@ -1,10 +1,10 @@
-"""A proxy between the members of a cluster: hurts the bytes of each link on purpose, and counts.
+"""A proxy between cluster members that injects and counts network faults per link.
 
-Every member advertises a port of the proxy instead of its own. Who dials is known by its first
-frame (HELLO names the sender's peer URLs), so each directed link has rules of its own: the link
-from A to B is every connection that A dialled to B. Members send Raft messages only on
-connections that they dialled themselves, so swallowing what A says on them is a cut from A to B
-alone; B still reaches A on its own ones. The rules for the answers on a link are separate.
+Every member advertises a proxy port instead of its own. The first frame (HELLO, with the sender's
+peer URLs) identifies the dialing member, so each directed link has its own rules. The link from A
+to B consists of all connections that A opened to B. Members send Raft messages only on connections
+that they opened, so dropping A's bytes there blocks A to B only; B still reaches A. The reverse
+direction of a link has separate rules.
 """
 
 from __future__ import annotations
@@ -28,47 +28,47 @@ from kvstore.store.peers.wire import FrameError, FrameReader, Kind, read_hello, 
 __all__ = ("CLEAN", "STRANGER", "Cut", "PeerProxy", "Rules")
 
 STRANGER: Final = ""
-"""As the source of a link: whoever has not said which member it is (it asks for the cluster)."""
+"""The source of connections that do not identify a member, such as cluster membership queries."""
 
 _PIECE_BYTES: Final = 64 * 1024
 _PIECES_UNDER_WAY_MAX: Final = 64
-"""Pieces that a delay keeps; while there are more, nothing is read: as a pipe that is full."""
+"""Maximum number of delayed chunks. Beyond it the proxy stops reading, like a full pipe."""
 _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Cut(Enum):
-    """How a link is dead."""
+    """How a link is blocked."""
 
     SWALLOW = "swallowed"
-    """Bytes vanish and the connection stays. One with a hole in it is reset when that ends."""
+    """Bytes are dropped and the connection stays open. It is reset when the fault is lifted."""
     HOLD = "held"
-    """Bytes stand still and arrive when that ends: messages from the past."""
+    """Bytes are held and delivered late, when the fault is lifted."""
     REFUSE = "refused"
-    """Connections are reset, new ones too."""
+    """Existing and new connections are reset."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What happens to the bytes of one direction of a link. Chances are per piece, 0 to 1."""
+    """The faults for one direction of a link. Probabilities are per chunk, from 0 to 1."""
 
     cut: Cut | None = None
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """The delay is longer or shorter by up to this much; the order stays."""
+    """Maximum random deviation from the delay. Ordering is preserved."""
     bytes_per_s: float | None = None
-    """Of all connections of the link together, first come, first served: as through one cable."""
+    """Bandwidth shared by all connections of the link, first come, first served."""
     reset_chance: float = 0.0
     tear_chance: float = 0.0
-    """Half of the piece is passed on, then the connection is reset: inside a frame."""
+    """Probability of forwarding half a chunk and then resetting the connection mid-frame."""
     flip_chance: float = 0.0
-    """One bit of the piece is the other way round."""
+    """Probability of flipping one bit in a chunk."""
 
 
 CLEAN: Final = Rules()
 
 
 class _Link:
-    """All connections that one member dialled to another."""
+    """All connections that one member opened to another."""
 
     def __init__(self) -> None:
         self.forward = CLEAN
@@ -79,7 +79,7 @@ class _Link:
         """By direction; True is forward."""
 
     def passes(self, forward: bool, ready: float, takes_s: float) -> float:
-        """When something is through that may leave from `ready` on."""
+        """Reserves the link from `ready` at the earliest and returns the time of completion."""
         self._busy_until[forward] = max(self._busy_until[forward], ready) + takes_s
         return self._busy_until[forward]
 
@@ -95,15 +95,15 @@ class _Link:
 
 
 class PeerProxy:
-    """Listens for the members, in a thread of its own. Its methods may be called from any."""
+    """The proxy, running in its own thread. Its methods may be called from any thread."""
 
     def __init__(self, chance: random.Random) -> None:
         self.fired: Counter[str] = Counter()
-        """Every fault that really happened, by kind."""
+        """Injected faults by kind."""
         self.chance = chance
         self._links: dict[tuple[str, str], _Link] = {}
         self._names: dict[int, str] = {}
-        """By the port that a member advertises."""
+        """Member names by advertised port."""
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
@@ -111,27 +111,27 @@ class PeerProxy:
         self._thread.start()
 
     def add(self, name: str, port: int) -> int:
-        """Listens for the member `name`, which listens on `port` itself; the port to advertise."""
+        """Proxies to the member listening on `port` and returns the port that it must advertise."""
         return asyncio.run_coroutine_threadsafe(self._add(name, port), self._loop).result(10)
 
     def set(self, source: str, target: str, rules: Rules, answers: Rules = CLEAN) -> None:
-        """The rules of the link from `source` to `target` from now on."""
+        """Sets the rules of the link from `source` to `target`."""
         self._call(lambda: self.link(source, target).apply(rules, answers))
 
     def heal(self) -> None:
-        """No more faults; connections from which bytes were taken are reset."""
+        """Clears all faults and resets the connections that lost bytes."""
         self._call(lambda: [link.apply(CLEAN, CLEAN) for link in self._links.values()])
 
     @contextmanager
     def hurting(self) -> Iterator[None]:
-        """Whatever rules are set in this context end with it."""
+        """Clears all faults at the end of the block."""
         try:
             yield
         finally:
             self.heal()
 
     def close(self) -> None:
-        """Ends every connection, and the thread."""
+        """Closes all connections and stops the thread."""
         asyncio.run_coroutine_threadsafe(self._close(), self._loop).result(10)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -167,7 +167,7 @@ class PeerProxy:
         return advertised
 
     def source_of(self, peer_urls: tuple[str, ...]) -> str:
-        """The member that advertises these URLs."""
+        """Returns the name of the member that advertises these URLs."""
         ports = [int(url.rpartition(":")[2]) for url in peer_urls]
         return next((self._names[port] for port in ports if port in self._names), STRANGER)
 
@@ -187,13 +187,13 @@ class _Connection:
     ) -> None:
         self.proxy = proxy
         self.holed = False
-        """Bytes are missing from it."""
+        """Whether bytes were dropped."""
         self._reader = reader
         self._writers = [writer]
         self._task: asyncio.Task[None] | None = None
 
     async def run(self, target: str, port: int) -> None:
-        """Until either side ends it, or a fault does."""
+        """Forwards data until either side or a fault closes the connection."""
         self._task = asyncio.current_task()
         link = None
         tasks: list[asyncio.Task[None]] = []
@@ -213,7 +213,7 @@ class _Connection:
             tasks += map(asyncio.create_task, (back.read(b""), back.write()))
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         except (OSError, asyncio.CancelledError):
-            pass  # the member behind is down, or a fault ended it: the same for who dialled
+            pass  # target down or fault injected; both look the same to the source
         finally:
             if link is not None:
                 link.connections.discard(self)
@@ -224,7 +224,7 @@ class _Connection:
                 writer.close()
 
     def reset(self) -> None:
-        """Ends both sides at once, as a router that has lost its memory."""
+        """Resets both sides immediately, like a router that lost its connection state."""
         for writer in self._writers:
             raw = writer.get_extra_info("socket")
             if raw is not None:
@@ -235,7 +235,7 @@ class _Connection:
         self._task.cancel()
 
     async def _introduction(self) -> tuple[bytes, str]:
-        """What came first, and which member it is from."""
+        """Returns the first bytes received and the member that sent them."""
         frames, first = FrameReader(HANDSHAKE_BYTES_MAX), b""
         while data := await self._reader.read(_PIECE_BYTES):
             first += data
@@ -247,11 +247,11 @@ class _Connection:
                     return first, STRANGER
             except FrameError:
                 return first, STRANGER
-        raise ConnectionError("it has said nothing")
+        raise ConnectionError("connection closed before the first frame")
 
 
 class _Way:
-    """One direction of a connection: pieces are read, hurt, and written when they are due."""
+    """One direction of a connection: reads chunks, applies faults, and writes them when due."""
 
     def __init__(
         self,
@@ -271,7 +271,7 @@ class _Way:
         self._due = 0.0
 
     async def read(self, first: bytes) -> None:
-        """Returns once the source has ended, and everything before that is written."""
+        """Reads until EOF and waits for all chunks to be written."""
         data = first or await self._reader.read(_PIECE_BYTES)
         while data:
             rules = await self._rules()
@@ -289,7 +289,7 @@ class _Way:
         await self._pieces.join()
 
     async def write(self) -> None:
-        """Passes the pieces on, each at its time."""
+        """Writes each chunk at its due time."""
         loop = asyncio.get_running_loop()
         while True:
             due, data = await self._pieces.get()
@@ -300,7 +300,7 @@ class _Way:
             self._pieces.task_done()
 
     async def _rules(self) -> Rules:
-        """What holds now; while everything is to stand still, waits."""
+        """Returns the current rules, waiting while the link is on hold."""
         counted = False
         link = self._link
         while (rules := link.forward if self.forward else link.answers).cut is Cut.HOLD:
@@ -311,7 +311,7 @@ class _Way:
         return rules
 
     def _when(self, rules: Rules, size_bytes: int) -> float:
-        """When a piece that has come now is passed on; never before the one before it."""
+        """Returns the due time of a new chunk, which is never before that of the previous one."""
         due = asyncio.get_running_loop().time()
         if rules.delay_s:
             self._count("delayed")
@@ -323,7 +323,8 @@ class _Way:
         return self._due
 
     def _hurt(self, data: bytes, rules: Rules) -> tuple[bytes, bool]:
-        """What is passed on of a piece, and whether the connection ends there."""
+        """Applies faults to a chunk. Returns the bytes to forward and whether to reset
+        afterward."""
         chance = self._chance
         if chance.random() < rules.reset_chance:
             self._count("reset")

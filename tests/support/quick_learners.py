@@ -1,9 +1,9 @@
-"""Learners that cost next to nothing: they acknowledge everything, and keep only its last index.
+"""Lightweight fake learners that acknowledge everything and store only the last index.
 
-One process plays hundreds of them, so what many learners cost a leader shows on a small machine.
-Those that other learners would feed tell the leader what these have, as real ones do.
-`python -m tests.support.quick_learners ENDPOINT COUNT` adds them, says `ready`, and stays until its
-input ends.
+One process can simulate hundreds, so their cost to the leader can be measured on a small host. Like
+real learners, those behind a relay report the relay's progress to the leader. `python -m
+tests.support.quick_learners ENDPOINT COUNT` adds them, prints `ready`, and runs until stdin is
+closed.
 """
 
 from __future__ import annotations
@@ -28,37 +28,37 @@ from tests.support.joining import change_members
 __all__ = ("QuickLearner",)
 
 _REPORT_S = 0.5
-"""Half an election timeout: so often a learner tells the leader what it got from others."""
+"""Interval at which a relayed learner reports its progress: half an election timeout."""
 _APPEND, _HEARTBEAT = 5, 7
-"""The numbers of these messages on the wire (`raft.messages`)."""
+"""Wire type numbers of these messages (`raft.messages`)."""
 
 
 class QuickLearner:
-    """One learner: a port, and a link to each member that has called."""
+    """A fake learner with a listening port and a link to each member that has connected."""
 
     def __init__(self) -> None:
         self.member_id = 0
         self.last = 0
-        """The last index that it has heard of."""
+        """The highest index received."""
         self.commit = 0
         self.appends = 0
         self.leader = (0, 0)
         """The leader and its term, as of the last message."""
         self.told = asyncio.Event()
-        """Set once it has got the first entries."""
+        """Set when the first entries arrive."""
         self.url = ""
         self._links: dict[int, Link] = {}
         self._ears: set[_Ear] = set()
         self._server: asyncio.Server | None = None
 
     async def listen(self) -> None:
-        """Takes a port. The member that it belongs to may be added after that."""
+        """Binds a port. The member can be added to the cluster afterward."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Ear(self), "127.0.0.1", 0)
         self.url = f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     async def close(self) -> None:
-        """Is gone, as if its machine was switched off."""
+        """Aborts all connections, as if the host were powered off."""
         assert self._server is not None
         self._server.close()
         for ear in list(self._ears):
@@ -66,7 +66,7 @@ class QuickLearner:
         await asyncio.gather(*(link.close() for link in self._links.values()))
 
     def met(self, ear: _Ear, cluster_id: int, sender: int, urls: Sequence[str]) -> None:
-        """A member has called, and can be answered."""
+        """Registers a member's connection and opens a link for replies."""
         self._ears.add(ear)
         if sender not in self._links:
             dialer = Dialer(cluster_id, self.member_id, (self.url,), None, lambda: None, _FRAMES)
@@ -80,11 +80,11 @@ class QuickLearner:
             )
 
     def parted(self, ear: _Ear) -> None:
-        """A connection has ended."""
+        """Unregisters a closed connection."""
         self._ears.discard(ear)
 
     def take(self, packed: Sequence[Any]) -> None:
-        """Answers a message. It is read no further than is needed for that."""
+        """Replies to a message, decoding only the fields that the reply needs."""
         kind, sender, own, term = packed[:4]
         self.leader = sender, term
         answer: Message
@@ -103,7 +103,7 @@ class QuickLearner:
         self._links[sender].send([answer])
 
     def follow(self, source: QuickLearner) -> None:
-        """Has what another learner has, and tells the leader."""
+        """Copies another learner's progress and reports it to the leader."""
         leader, term = self.leader
         if leader and source.last > self.last:
             self.last = source.last
@@ -155,7 +155,7 @@ def _add(endpoint: str, url: str) -> None:
 
 
 async def _follow(learners: Sequence[QuickLearner]) -> None:
-    """Does for all of them what `kvstore.store.node.following` does for one."""
+    """Simulates `kvstore.store.node.following` for all learners."""
     by_id = {learner.member_id: learner for learner in learners}
     ids = sorted(by_id)
     while True:

@@ -1,4 +1,4 @@
-"""Bounds on time: strict on a quiet machine; beside other tests only a fault breaks them."""
+"""Time limits that are strict on an idle host and generous while other tests are running."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ PATIENCE = 10
 
 
 def within_s(seconds: float) -> float:
-    """What may take so long on a machine that does nothing else."""
+    """Scales a time limit meant for an idle host to the current test run."""
     return seconds if os.environ.get(QUIET) else seconds * PATIENCE
 
 
 def until(holds: Callable[[], object], what: str = "condition", timeout_s: float = 15.0) -> None:
-    """Returns once something is so; fails with what was waited for."""
+    """Polls until `holds` returns true. On timeout, fails with the description `what`."""
     deadline = time.monotonic() + within_s(timeout_s)
     pause_s = 0.005
     while not holds():
-        assert time.monotonic() < deadline, f"waited {within_s(timeout_s):g} s in vain: {what}"
-        time.sleep(pause_s)  # to ask costs time, too, and often a server's
+        assert time.monotonic() < deadline, f"timed out after {within_s(timeout_s):g} s: {what}"
+        time.sleep(pause_s)  # polling costs CPU, often a server's too
         pause_s = min(1.5 * pause_s, 0.05)
 
 
 def failure(work: Callable[[float], object], wanted: type[E], match: str = "") -> E:
-    """What `work(timeout_s)` fails with.
+    """Returns the expected error raised by `work(timeout_s)`.
 
-    It gets more time while it had too little to find out why, which it may say instead.
+    Retries with longer timeouts, because a short one can expire before the real cause is known.
     """
     for timeout_s in (0.3, 1.0, 3.0, 10.0):
         try:
@@ -45,5 +45,5 @@ def failure(work: Callable[[float], object], wanted: type[E], match: str = "") -
                 return error
             last = error
         else:
-            raise AssertionError("it has not failed")
+            raise AssertionError("expected an error")
     raise last

@@ -1,4 +1,4 @@
-"""One line of text per fact, for golden files, logs and failing tests; never parsed again."""
+"""Formats Raft state and messages for golden files, logs and test failures. Never parsed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _LETTER = {Role.FOLLOWER: "F", Role.PRE_CANDIDATE: "P", Role.CANDIDATE: "C", Rol
 
 
 def entry_text(entry: Entry) -> str:
-    """`index/term`, and what it holds: `7/2:abc`, `8/2+4` for "add voter 4", `9/3` when empty."""
+    """Formats an entry as `index/term` plus its content: `7/2:abc`, or `9/3` if it is empty."""
     place = f"{entry.index}/{entry.term}"
     if entry.kind == EntryKind.CONF_CHANGE:
         return f"{place}[{_change_text(ConfChange.decode(entry.data))}]"
@@ -70,7 +70,7 @@ def _entries_text(entries: Sequence[Entry]) -> str:
 
 
 def conf_text(conf: ConfState) -> str:
-    """`1,2,3` and, where there are learners, `1,2,3+4`."""
+    """Formats a configuration as `1,2,3`, or `1,2,3+4` with learners."""
     voters = ",".join(map(str, conf.voters))
     learners = ",".join(map(str, conf.learners))
     return f"{voters}+{learners}" if learners else voters
@@ -81,7 +81,7 @@ def _meta_text(meta: SnapshotMeta) -> str:
 
 
 def message_text(message: Message) -> str:
-    """`1->3 t2 append prev=7/2 commit=7 ents=[8/2:x]`."""
+    """Formats a message as `1->3 t2 append prev=7/2 commit=7 ents=[8/2:x]`."""
     return f"{message.sender}->{message.to} t{message.term} {_body_text(message)}"
 
 
@@ -137,7 +137,7 @@ def _hard_state_text(hard_state: HardState) -> str:
 
 
 def persist_lines(persist: Persist) -> Iterator[str]:
-    """What is to be written, and the promises that wait for it."""
+    """Yields the state to persist and the messages that must wait for it."""
     parts = ["persist" if persist.must_sync else "persist unsynced"]
     if persist.hard_state is not None:
         parts.append(_hard_state_text(persist.hard_state))
@@ -155,7 +155,7 @@ def _read_state_text(read: ReadState) -> str:
 
 
 def ready_lines(ready: Ready) -> Iterator[str]:
-    """Everything in a Ready, one fact a line."""
+    """Yields one line per item in a Ready."""
     for message in ready.messages:
         yield f"send {message_text(message)}"
     if ready.persist is not None:
@@ -170,7 +170,7 @@ def ready_lines(ready: Ready) -> Iterator[str]:
 
 
 def node_text(node: RaftNode) -> str:
-    """`n1 t2 L lead=1 vote=1 log=1..9 commit=8 applied=8 stable=9 conf=1,2,3`."""
+    """Formats a node as `n1 t2 L lead=1 vote=1 log=1..9 commit=8 applied=8 stable=9 conf=1,2,3`."""
     return (
         f"n{node.node_id} t{node.term} {_LETTER[node.role]} lead={node.leader_id} "
         f"vote={node.vote} log={node.first_index}..{node.last_index} commit={node.commit_index} "

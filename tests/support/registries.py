@@ -1,4 +1,4 @@
-"""Three members that serve the clients of Consul and Eureka, too."""
+"""A three-member cluster with the Consul and Eureka APIs enabled."""
 
 from __future__ import annotations
 
@@ -15,27 +15,28 @@ __all__ = ("Registries", "registries")
 
 @dataclass
 class Registries:
-    """The cluster, and where each member answers, by its name."""
+    """The cluster and the API addresses of its members, by name."""
 
     cluster: Cluster
     consul: dict[str, str]
     eureka: dict[str, str]
 
     def eureka_urls(self) -> str:
-        """All of them, the leader's first: a client begins with the one that is killed."""
+        """Returns all Eureka URLs, leader first, so that clients start on the member that is
+        killed."""
         names = leader_first(self.cluster)
         return ",".join(f"http://{self.eureka[name]}/eureka/" for name in names)
 
     @contextmanager
     def in_front(self, doors: dict[str, str], directory: Path) -> Iterator[str]:
-        """One address for a client that takes no more. It, too, begins with the leader."""
+        """Yields one proxy address for clients that accept only one. It also prefers the leader."""
         with front(directory, *(doors[name] for name in leader_first(self.cluster))) as address:
             yield address
 
 
 @contextmanager
 def registries(directory: Path) -> Iterator[Registries]:
-    """Started, and ended with the block. The members may run checks on this machine."""
+    """Runs the cluster for the duration of the block, with health checks of localhost allowed."""
     cluster = make_cluster(directory, size=3)
     consul, eureka = (
         {

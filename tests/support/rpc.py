@@ -1,4 +1,4 @@
-"""A bare gRPC caller: one method, one message, no retry; what a test sends is what goes out."""
+"""A minimal gRPC client without retries, which sends exactly the request that a test gives it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ class Rpc:
     """Unary calls to one endpoint by method name, e.g. `rpc.kv("Put", PutRequest(...))`."""
 
     def __init__(self, endpoint: str, timeout_s: float = 5.0) -> None:
-        # A channel that reconnects at once: the tests restart servers on the same port.
+        # Reconnect quickly, because tests restart servers on the same port.
         self.channel = grpc.insecure_channel(
             endpoint,
             options=[
                 ("grpc.initial_reconnect_backoff_ms", 50),
-                # So long a server may take to greet; where nobody listens, an attempt ends at once.
+                # This is the handshake timeout. A refused connection still fails immediately.
                 ("grpc.min_reconnect_backoff_ms", 20_000),
                 ("grpc.max_reconnect_backoff_ms", 200),
                 ("grpc.max_receive_message_length", -1),

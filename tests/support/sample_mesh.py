@@ -1,4 +1,4 @@
-"""A small shop for tests of the mesh: instances, and who asks."""
+"""Sample instances and xDS clients for mesh tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ IN_MESH = dict((TLS_MODE,))
 
 
 class Some:
-    """A service of the registry."""
+    """A minimal registry service."""
 
     def __init__(self, instances: Iterable[Instance]) -> None:
         self.all = list(instances)
@@ -24,7 +24,7 @@ class Some:
 
 
 def instance(service: str, number: int, place: str, version: str = "", **more: Any) -> Instance:
-    """`place` is region/zone; addresses tell who it is."""
+    """Builds an instance with an address that identifies it. `place` is region/zone."""
     region, _, zone = place.partition("/")
     address = f"10.0.{sum(service.encode()) % 250}.{number}"
     fields: dict[str, Any] = {"ports": {"main": 8080}, "metadata": IN_MESH, **more}
@@ -53,13 +53,13 @@ SHOP = services(
 
 
 def sidecar(service: str = "order", identity: str = "/id", **told: Any) -> Asker:
-    """Beside an instance of a service, in zone eu/a."""
+    """Returns the xDS client of a service's sidecar in zone eu/a."""
     told = {"identity": identity, **told}
     return asker_of_node(f"shop/{service}/1", {"kvstore": told}, region="eu", zone="a")
 
 
 def grpc_program(service: str = "order", identity: str = "yes") -> Asker:
-    """An instance without a sidecar."""
+    """Returns the xDS client of a proxyless gRPC instance."""
     told = {"kvstore": {"identity": identity}}
     node = f"shop/{service}/1"
     return asker_of_node(node, told, region="eu", zone="a", dialect=Dialect.GRPC)

@@ -1,4 +1,4 @@
-"""Instances, services and answers of a made-up registry, for tests of what is shown of them."""
+"""Sample instances, services and responses for tests of CLI output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HEADER: Final = answers.RegistryHeader(cluster_id=0xC1, member_id=0xA1, revision
 
 
 def instance(id: str, **fields: Any) -> Instance:
-    """An instance of `payment` that is UP since three minutes and twelve seconds."""
+    """Returns an instance of `payment` that has been UP for 3 minutes and 12 seconds."""
     return Instance(
         **{
             "service": "payment",

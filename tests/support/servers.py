@@ -1,4 +1,4 @@
-"""Real server processes on loopback: ours or Debian's etcd, started with the same flags."""
+"""Server processes on loopback: kvstore or Debian's etcd, started with the same flags."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pathlib import Path
 from tests.support.builds import environment
 from tests.support.quiet import within_s
 
-# KVSTORE_TEST_SERVER=etcd runs the same tests against Debian's etcd: a check of the tests.
+# KVSTORE_TEST_SERVER=etcd runs the tests against Debian's etcd, to validate the tests themselves.
 KVSTORE = tuple(
     os.environ.get("KVSTORE_TEST_SERVER", f"{sys.executable} -m kvstore.cli.main serve").split()
 )
@@ -27,18 +27,17 @@ READY = "ready to serve client requests"
 
 
 _PORTS = range(10_000, 32_000, 4)
-"""Below the range that the system takes for outgoing connections: a server that is restarted must
-find its port still free. Every fourth, for a member takes the port two above its client port as
-well, unless told otherwise."""
+"""Below the ephemeral range, so that a restarted server finds its port free. Only every fourth port
+is used, because by default a member also binds its client port plus two."""
 _STRETCHES = 8
 _taken = itertools.count(random.randrange(len(_PORTS)))
 
 
 @functools.cache
 def _own_ports() -> tuple[Sequence[int], socket.socket | None]:
-    """Ports for this process alone: nobody else has the lock, which is the first one of them.
+    """Reserves a port range for this process by binding its first port as a lock.
 
-    Test runs stand side by side, and a port is free for everybody until its server listens.
+    Test runs execute in parallel, and any of them could take a port before its server binds it.
     """
     size = len(_PORTS) // _STRETCHES
     for first in range(0, size * _STRETCHES, size):
@@ -53,7 +52,7 @@ def _own_ports() -> tuple[Sequence[int], socket.socket | None]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that were free a moment ago, all different; each comes again as late as possible."""
+    """Returns distinct ports that were just free. Ports are reused as late as possible."""
     ports, _ = _own_ports()
     found: list[int] = []
     while len(found) < count:
@@ -66,7 +65,7 @@ def free_ports(count: int) -> list[int]:
 
 @dataclass
 class Server:
-    """One server process. `argv` is the command; flags are etcd's in both cases."""
+    """A server process. `argv` is the command, which must accept etcd's flags."""
 
     argv: tuple[str, ...]
     name: str
@@ -78,9 +77,9 @@ class Server:
     state: str = "new"
     extra: tuple[str, ...] = ()
     variables: dict[str, str] = field(default_factory=dict)
-    """Of the environment, beside ours; read at each start."""
+    """Additional environment variables, read at each start."""
     advertised_peer_port: int | None = None
-    """Where the others reach it, if not at its peer port: something stands in front."""
+    """The port that peers connect to if a proxy is in front of the peer port."""
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
 
     @property
@@ -93,7 +92,7 @@ class Server:
 
     @property
     def peer_url(self) -> str:
-        """What it advertises to the other members."""
+        """The advertised peer URL."""
         return f"http://127.0.0.1:{self.advertised_peer_port or self.peer_port}"
 
     @property
@@ -112,7 +111,7 @@ class Server:
         return self.process is not None and self.process.poll() is None
 
     def start(self, *, wait: bool = True) -> Server:
-        """Starts the process; with `wait`, returns once its client port answers."""
+        """Starts the process. With `wait`, returns once the member is healthy."""
         assert not self.running
         self.directory.mkdir(parents=True, exist_ok=True)
         flags = [
@@ -139,7 +138,7 @@ class Server:
         return self
 
     def wait_ready(self, timeout_s: float = 30.0) -> None:
-        """Returns when the member answers that it is healthy; raises with its log otherwise."""
+        """Waits until the member reports healthy. On failure, raises an error with its log."""
         # Fail before pytest's timeout does, because that would not show the log.
         timeout_s = max(timeout_s, min(within_s(timeout_s), 90.0))
         deadline = time.monotonic() + timeout_s
@@ -147,11 +146,13 @@ class Server:
             if not self.running:
                 assert self.process is not None
                 code = self.process.returncode
-                raise RuntimeError(f"{self.name} ended at once ({code}):\n{self.log()[-4000:]}")
+                raise RuntimeError(
+                    f"{self.name} exited during startup ({code}):\n{self.log()[-4000:]}"
+                )
             if self.healthy():
                 return
             time.sleep(0.05)
-        why = f"{self.name} was not healthy in {timeout_s:g} s"
+        why = f"{self.name} was not healthy within {timeout_s:g} s"
         raise RuntimeError(f"{why}:\n{self.log()[-4000:]}")
 
     def healthy(self) -> bool:
@@ -168,13 +169,13 @@ class Server:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """kill -9, and waits until the process is gone."""
+        """Sends SIGKILL and waits for the process to exit."""
         if self.running:
             self.signal(signal.SIGKILL)
         self.wait()
 
     def stop(self, timeout_s: float = 15.0) -> int:
-        """SIGTERM; the exit code. Kills a process that does not end in time, and raises."""
+        """Sends SIGTERM and returns the exit code. On timeout, kills the process and raises."""
         if self.running:
             self.signal(signal.SIGTERM)
         return self.wait(timeout_s)
@@ -222,7 +223,7 @@ class Cluster:
 def make_cluster(
     directory: Path, *, size: int = 1, argv: Sequence[str] = KVSTORE, extra: Sequence[str] = ()
 ) -> Cluster:
-    """A cluster that is not started yet; use it as a context manager."""
+    """Returns a cluster that starts when it is used as a context manager."""
     ports = free_ports(3 * size)
     names = [f"n{i + 1}" for i in range(size)]
     peers = [f"{name}=http://127.0.0.1:{ports[3 * i + 1]}" for i, name in enumerate(names)]

@@ -1,7 +1,7 @@
-"""A shop whose services have had an eventful hour, for pictures and tests of the page.
+"""A sample shop with an hour of service history, for web UI tests and screenshots.
 
-The members are real ones, in this process. Only their wall clock is ours: it is set back, so that
-what happens here within a second has happened within an hour.
+The members are real and run in this process. Their wall clock is patched, so that events generated
+within a second appear spread over an hour.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ suppliers tax tickets translations warehouse wishlist
 """
 SERVICES = tuple(_NAMES.split())
 _STAYS_S = 86_400
-"""Nobody sends heartbeats here."""
+"""A long TTL, because the sample instances send no heartbeats."""
 
 
 class WallClock:
-    """What the members take for the time."""
+    """The members' simulated wall clock."""
 
     def __init__(self) -> None:
         self.minutes_ago = 0.0
@@ -45,7 +45,7 @@ class WallClock:
 
 @contextmanager
 def wall_clock() -> Iterator[WallClock]:
-    """All members that run meanwhile have this clock."""
+    """Patches the wall clock of all members for the duration of the block."""
     clock = WallClock()
     with patch.object(OsHost, "wall_s", lambda _: clock.read()):
         yield clock
@@ -73,7 +73,7 @@ def _instances(service: str, at: int) -> list[Instance]:
 
 
 async def open_shop(registry: Registry, clock: WallClock) -> None:
-    """Registers everybody, and lets the hour pass."""
+    """Registers all instances and replays an hour of events."""
     service = registry.service
 
     def named(id_: str) -> InstanceName:
@@ -110,7 +110,7 @@ async def open_shop(registry: Registry, clock: WallClock) -> None:
 
 
 _WAYS = (
-    # who, whom, calls a second, failed of a thousand, milliseconds of the slowest
+    # caller, callee, requests per second, failures per 1,000, slowest latency in ms
     ("frontend", "search", 80, 0, 25),
     ("frontend", "basket", 31, 0, 10),
     ("frontend", "checkout", 12, 0, 100),
@@ -127,7 +127,7 @@ _WAYS = (
 
 
 async def tell_calls(registry: Registry) -> None:
-    """What the agents of sidecars would write: who calls whom."""
+    """Writes the traffic reports that sidecar agents would write."""
     told: dict[str, dict[Callee, Calls]] = {}
     for caller, callee, rate, failed, slowest in _WAYS:
         bad = round(rate * failed / 100)

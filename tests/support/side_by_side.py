@@ -1,9 +1,9 @@
-"""`pytest --side-by-side 6`: that many processes run the tests, each the next file that is left.
+"""Parallel test runner: `pytest --side-by-side 6` distributes test files over six processes.
 
-All tests are collected once, which takes longer than many of them; the processes are copies that
-have it behind them. Results come back to the first process when a file is done, so that it prints,
-counts and fails as if it had run them all. A third of the processes begins with what computes, the
-others with real servers and foreign programs, which mostly wait.
+Collection takes longer than many tests, so it runs once and the workers are forked afterward.
+Workers send their results to the main process after each file, which prints, counts and fails as if
+it had run the tests itself. A third of the workers start with CPU-bound tests. The others start
+with tests of real servers and third-party tools, which mostly wait.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ Part = list[pytest.Item]
 
 
 def add_option(parser: pytest.Parser) -> None:
-    """The flag."""
-    text = "run the files of tests in N processes side by side"
+    """Adds the command-line option."""
+    text = "run test files in N parallel processes"
     parser.addoption(_FLAG, type=int, default=0, metavar="N", help=text)
 
 
 def run(session: pytest.Session) -> bool | None:
-    """Takes the place of pytest's own loop over the tests, if that is wanted."""
+    """Replaces pytest's test loop if the option is set."""
     count = session.config.getoption(_FLAG)
     if not count or session.config.option.collectonly or session.testsfailed:
         return None
@@ -52,7 +52,7 @@ def run(session: pytest.Session) -> bool | None:
             for each in (results, *(worker.results for worker in workers)):
                 each.close()
             _work(session, parts, queues if number % 3 else queues[::-1], told)
-            return True  # to the end of pytest, which cleans up behind these tests
+            return True  # let pytest run its normal cleanup in the worker
     for queue in queues:
         os.close(queue)
     _follow(session, parts, workers)
@@ -60,7 +60,7 @@ def run(session: pytest.Session) -> bool | None:
 
 
 def _part(item: pytest.Item) -> str:
-    """Tests of a file share what they need. Campaigns share nothing, and take longest."""
+    """Returns a test's scheduling group: its file, or the test itself for long simulations."""
     return item.nodeid if item.get_closest_marker("sim") else item.location[0]
 
 
@@ -69,14 +69,14 @@ def _waits(part: Part) -> bool:
 
 
 def _queue(numbers: Iterable[int]) -> int:
-    """A pipe: whoever reads a number runs that part, and behind the last one there is nothing."""
+    """Returns a pipe that acts as a work queue of group numbers and reaches EOF when drained."""
     queue, end = os.pipe()
     os.write(end, b"".join(number.to_bytes(_NUMBER_BYTES) for number in numbers))
     os.close(end)
     return queue
 
 
-# ---- one of the processes -----------------------------------------------------------------------
+# ---- worker process ----
 
 
 def _work(
@@ -84,7 +84,7 @@ def _work(
 ) -> None:
     config = session.config
     config.workerinput = {}  # type: ignore[attr-defined]  # so plugins leave reports to the first
-    # Copies of one temporary file have one position in it, and would mix up what they catch.
+    # Forked workers share the capture file's offset and would mix up their output.
     capture = config.pluginmanager.getplugin("capturemanager")
     capture.stop_global_capturing()
     capture.start_global_capturing()
@@ -103,10 +103,10 @@ def _work(
 
 
 class _Teller:
-    """Passes on each test's results, in place of what shows them on the terminal."""
+    """Replaces the terminal reporter and sends each test's results to the main process."""
 
     def __init__(self, writer: Any, told: Connection) -> None:
-        self._tw = writer  # pytest asks it how to colour
+        self._tw = writer  # pytest uses it for colors
         self._told = told
         self._reports: list[pytest.TestReport] = []
 
@@ -118,11 +118,11 @@ class _Teller:
         self._reports = []
 
 
-# ---- the first process --------------------------------------------------------------------------
+# ---- main process ----
 
 
 class _Worker:
-    """One of the processes, and what it has told of the part that it runs."""
+    """A worker process and the reports received for its current group."""
 
     def __init__(self, pid: int, results: Connection) -> None:
         self.pid = pid
@@ -132,7 +132,7 @@ class _Worker:
 
 
 def _follow(session: pytest.Session, parts: list[Part], workers: list[_Worker]) -> None:
-    """Shows each part when it is done, until all processes have ended."""
+    """Reports each finished group until all workers have exited."""
     running = {worker.results: worker for worker in workers}
     try:
         while running:
@@ -178,5 +178,5 @@ def _show(session: pytest.Session, part: Part, told: Iterable[pytest.TestReport]
 
 
 def _lost(item: pytest.Item) -> pytest.TestReport:
-    why = "the process that ran this file ended during this test, or before it"
+    why = "the worker process exited before or during this test"
     return pytest.TestReport(item.nodeid, item.location, {}, "failed", why, "call")

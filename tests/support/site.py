@@ -1,7 +1,7 @@
-"""Members in this process with the page and its API, as a server has them.
+"""In-process members that serve the web UI and its API.
 
-async with site(tmp_path) as opened:
-    answer = await opened.get("/api/v1/overview")
+async with site(tmp_path) as cluster:
+    response = await cluster.get("/api/v1/overview")
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ("site",)
 
 @asynccontextmanager
 async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Doors]:
-    """`fields`: as of `doors`."""
+    """Starts the members. `fields` are passed to `doors`."""
     opened: list[PageDoor] = []
 
     def make(surroundings: Surroundings) -> web.Application:

@@ -1,4 +1,4 @@
-"""Programs that speak what a gateway has to let through: uploads, events, WebSockets, gRPC."""
+"""Backends for streaming through a gateway: uploads, server-sent events, WebSockets and gRPC."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ("EchoCalls", "Streams")
 
 
 class Streams:
-    """By HTTP/1.1, in a thread of its own."""
+    """An HTTP/1.1 backend in its own thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -50,7 +50,7 @@ async def _upload(request: web.Request) -> web.Response:
 
 
 async def _events(request: web.Request) -> web.StreamResponse:
-    """One event, and the second one when the client has gone on."""
+    """Sends three events, 0.2 s apart."""
     response = web.StreamResponse(headers={"content-type": "text/event-stream"})
     await response.prepare(request)
     for number in range(3):
@@ -69,7 +69,7 @@ async def _socket(request: web.Request) -> web.WebSocketResponse:
 
 
 class EchoCalls(grpc.GenericRpcHandler):
-    """By gRPC: each message comes back at once."""
+    """A gRPC backend that echoes each message immediately."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(4)

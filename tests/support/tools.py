@@ -1,4 +1,4 @@
-"""Foreign tools: a test without its tool is skipped by name, or fails when all are required."""
+"""External tools. A test is skipped if its tool is missing, unless all tools are required."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import pytest
 
 
 def require(tool: str) -> str:
-    """The path of `tool`; skips the test if it is missing (fails with KVSTORE_REQUIRE_ALL=1)."""
+    """Returns the path of `tool`. Skips the test if it is missing, or fails with
+    KVSTORE_REQUIRE_ALL=1."""
     path = shutil.which(tool)
     if path is None:
         if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":

@@ -1,4 +1,4 @@
-"""Traffic and questions that the process tests share."""
+"""Traffic generators and cluster queries shared by the process tests."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server
 
 PAUSE_S = 0.01 if os.environ.get(QUIET) else 0.03
-"""Between two writes of a thread; beside other tests the members have time for theirs."""
+"""Delay between a thread's writes. It is longer while other tests compete for the CPU."""
 TIMEOUT_S = 0.25 if os.environ.get(QUIET) else 1.0
-"""Until another member is asked: longer than a disk may take that others use, too."""
+"""Timeout before trying another member. It must exceed the latency of a shared disk."""
 
 
 class Writers:
-    """Threads that put distinct keys, to any member that answers, and remember what was acked."""
+    """Threads that put distinct keys on any responsive member and record the acknowledged ones."""
 
     def __init__(self, cluster: Cluster, count: int = 4) -> None:
         self.acked: dict[str, str] = {}
@@ -60,7 +60,7 @@ class Writers:
             thread.join()
 
     def wait_success_after(self, moment: float, timeout_s: float = 20.0) -> float:
-        """Seconds from `moment` to the first write that began to succeed after it."""
+        """Returns the seconds from `moment` to the next successful write."""
         deadline = time.monotonic() + within_s(timeout_s)
         while time.monotonic() < deadline:
             later = next((t for t in reversed(self.times[-50:]) if t > moment), None)
@@ -71,7 +71,7 @@ class Writers:
 
 
 def leader_of(cluster: Cluster) -> Server:
-    """Who leads by its own account, once somebody does."""
+    """Waits until a member reports itself as leader and returns it."""
     found: list[Server] = []
 
     def look() -> bool:
@@ -83,7 +83,7 @@ def leader_of(cluster: Cluster) -> Server:
 
 
 def leads(server: Server) -> bool:
-    """By its own account."""
+    """Returns whether the member reports itself as leader."""
     if not server.running:
         return False
     try:
@@ -95,7 +95,7 @@ def leads(server: Server) -> bool:
 
 
 def metric(http: str, name: str) -> float:
-    """A number that a member exports; `name` is a pattern, for the labels too."""
+    """Returns a metric's value. `name` is a regular expression that includes the labels."""
     with urllib.request.urlopen(f"{http}/metrics", timeout=30) as answer:
         found = re.search(rf"^{name} (\S+)$", answer.read().decode(), re.MULTILINE)
     assert found, name
@@ -103,19 +103,19 @@ def metric(http: str, name: str) -> float:
 
 
 def watchers(http: str) -> int:
-    """How many watch through a member."""
+    """Returns the number of watchers on a member."""
     return int(metric(http, "etcd_debugging_mvcc_watcher_total"))
 
 
 def disarm_all(rpc: Rpc) -> None:
-    """Takes back every alarm of every member."""
+    """Disarms all alarms of all members."""
     for alarm in rpc.call("Maintenance", "Alarm", rpc_pb2.AlarmRequest()).alarms:
         request = rpc_pb2.AlarmRequest(action=2, memberID=alarm.memberID, alarm=alarm.alarm)
         rpc.call("Maintenance", "Alarm", request)
 
 
 def settled_hashes(cluster: Cluster) -> list[tuple[int, int]]:
-    """Each member's (revision, hash) once all have applied the same; the last try otherwise."""
+    """Returns each member's (revision, hash) once they agree, or the last values on timeout."""
     deadline = time.monotonic() + within_s(10)
     while True:
         hashes = []

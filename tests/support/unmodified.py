@@ -1,4 +1,4 @@
-"""Programs in several languages that ask a URL, and know nothing of a mesh."""
+"""HTTP clients in several languages that fetch a URL and are unaware of the mesh."""
 
 from __future__ import annotations
 
@@ -74,9 +74,9 @@ def _write_java(directory: Path) -> list[str]:
 
 class _Language(NamedTuple):
     make: Callable[[Path], list[str]]
-    """Makes a command in a directory. A URL is added to it."""
+    """Builds the client in a directory and returns its command, to which a URL is appended."""
     needs: tuple[str, ...]
-    """This command works where the language is there with all that it needs."""
+    """A command that succeeds if the language and the required libraries are installed."""
 
 
 PYTHON = [sys.executable, "-c", _PYTHON]
@@ -92,7 +92,7 @@ _ALL: Final = {
 
 
 def programs(directory: Path) -> dict[str, list[str]]:
-    """Makes a program in each language that is here, by its name."""
+    """Builds a client in each installed language and returns the commands by language."""
     return {name: each.make(directory) for name, each in _ALL.items() if _works(each.needs)}
 
 

@@ -1,4 +1,4 @@
-"""Small web servers that stand behind a proxy: they tell what has reached them."""
+"""Small HTTP backends for proxy tests that echo the requests they receive."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.certificates import Issued
 
 
 class Program(ThreadingHTTPServer):
-    """Answers every request with its own name and what was asked."""
+    """Responds to every request with its own name and the request's path and headers."""
 
     daemon_threads = True
 
     def __init__(self, name: str, issued: Issued | None = None) -> None:
-        """With a certificate it speaks HTTPS."""
+        """Serves HTTPS if given a certificate."""
         super().__init__(("127.0.0.1", 0), _Handler)
         if issued:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -27,19 +27,19 @@ class Program(ThreadingHTTPServer):
             self.socket = context.wrap_socket(self.socket, server_side=True)
         self.name = name
         self.status = 200
-        """Of the next answers."""
+        """Status of subsequent responses."""
         self.wait_s = 0.0
-        """Before the next answers."""
+        """Delay before subsequent responses."""
         self.headers: dict[str, str] = {}
-        """More of them in the next answers."""
+        """Extra headers for subsequent responses."""
         self.hang_ups = 0
         """The number of upcoming requests whose connection is closed without a response."""
         self.requests: list[str] = []
-        """The paths of all requests, in their order."""
+        """The paths of all requests, in order."""
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def handle_error(self, *_: Any) -> None:
-        """Callers that hang up belong to the tests."""
+        """Ignores client disconnects, which tests cause on purpose."""
 
     def stop(self) -> None:
         self.shutdown()
@@ -82,11 +82,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
     def log_message(self, *_: Any) -> None:
-        """Nobody reads it."""
+        """Suppresses the request log."""
 
 
 class Answer(NamedTuple):
-    """What a caller got."""
+    """An HTTP response."""
 
     status: int
     text: str
@@ -98,7 +98,7 @@ class Answer(NamedTuple):
 
     @property
     def program(self) -> str:
-        """Which program answered; empty: none did."""
+        """The name of the backend that responded, or an empty string."""
         return str(self.told["program"]) if self.text.startswith("{") else ""
 
 
@@ -108,7 +108,7 @@ def ask(
     headers: dict[str, str] | None = None,
     method: str = "GET",
 ) -> Answer:
-    """One request on a connection of its own."""
+    """Sends one request on a new connection."""
     connection = HTTPConnection(*address, timeout=20)
     try:
         connection.request(method, path, headers=headers or {})

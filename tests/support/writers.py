@@ -1,4 +1,4 @@
-"""Clients that write while something happens to the members, and what became of each write."""
+"""Clients that keep writing during a disruption and record each write's outcome."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ __all__ = ("ELECTION_S", "Writers")
 WRITERS = 12
 PAUSE_S = 0.04 if os.environ.get(QUIET) else 0.1
 ELECTION_S = 5
-"""Of the clusters that these write to: whoever waits for an election waits for so long, and a busy
-machine has time for its heartbeats."""
+"""Election timeout of the clusters under test. It is long, so that a write that waited for an
+election stands out and heartbeats survive a busy host."""
 
 
 class Writers:
@@ -28,7 +28,7 @@ class Writers:
     def __init__(self, cluster: Cluster) -> None:
         self.failures: list[str] = []
         self.seconds: dict[str, float] = {}
-        """How long each write took, by its key."""
+        """Write latency by key."""
         self._endpoints = cluster.endpoints
         self._over = threading.Event()
 
@@ -62,11 +62,14 @@ class Writers:
                     self.seconds[key] = time.monotonic() - began
 
     def judge(self, cluster: Cluster) -> None:
-        """Everything that was promised; says what was measured. It is 0.2 s on a quiet machine."""
+        """Asserts that every write succeeded exactly once without waiting for an election.
+
+        Also prints the worst latency, which is about 0.2 s on an idle host.
+        """
         with Client(cluster.endpoints) as client:
             versions = {kv.key.decode(): kv.version for kv in client.get_prefix("w").kvs}
         worst_s = max(self.seconds.values())
         print(f"\n{len(self.seconds)} writes, {len(self.failures)} failed, worst {worst_s:.2f} s")
         assert not self.failures, "\n".join(self.failures)
         assert versions == dict.fromkeys(self.seconds, 1)
-        assert worst_s < ELECTION_S, "somebody waited for an election"
+        assert worst_s < ELECTION_S, "a write waited for an election"

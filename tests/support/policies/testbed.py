@@ -51,7 +51,7 @@ class Observation(NamedTuple):
 
 
 class Testbed:
-    """Everything that it starts is stopped by `stack`."""
+    """Runs the member and the Envoys. `stack` stops everything that it starts."""
 
     __test__ = False
 
