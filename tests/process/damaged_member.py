@@ -107,7 +107,7 @@ def _requests() -> Iterator[tuple[CommandKind, Any]]:
         if kind == 0:
             yield CommandKind.DELETE_RANGE, DeleteRangeRequest(key=key)
         elif kind == 1:
-            other = PutRequest(key=_key(prng.below(_KEYS)) + b"/txn", value=b"two at once")
+            other = PutRequest(key=_key(prng.below(_KEYS)) + b"/txn", value=b"in same txn")
             parts = [RequestOp(request_put=put), RequestOp(request_put=other)]
             yield CommandKind.TXN, TxnRequest(success=parts)
         else:

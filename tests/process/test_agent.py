@@ -307,12 +307,12 @@ def test_something_that_runs_elsewhere(run: Run, client: Client) -> None:
     assert not found(client, "db")
 
 
-@pytest.mark.parametrize("wanted", [True, False])
+@pytest.mark.parametrize("stop_with_agent", [True, False])
 def test_an_agent_that_is_killed_takes_its_program_along_if_wanted(
-    run: Run, client: Client, tmp_path: Path, wanted: bool
+    run: Run, client: Client, tmp_path: Path, stop_with_agent: bool
 ) -> None:
-    service = "along" if wanted else "alone"
-    flag = "--stop-with-agent" if wanted else "--no-stop-with-agent"
+    service = "along" if stop_with_agent else "alone"
+    flag = "--stop-with-agent" if stop_with_agent else "--no-stop-with-agent"
     pid_file = tmp_path / "pid"
     script = f"echo $$ > {pid_file}; exec sleep 60"
     times = ("--ttl=1s", "--grace=1s")
@@ -322,10 +322,10 @@ def test_an_agent_that_is_killed_takes_its_program_along_if_wanted(
     pid = int(pid_file.read_text())
     agent.send(signal.SIGKILL)
     agent.wait()
-    if wanted:
+    if stop_with_agent:
         until(lambda: not is_alive(pid), "the program ended with its agent", timeout_s=5.0)
     until(lambda: not found(client, service), "expiry has done its work", timeout_s=10.0)
-    if not wanted:
+    if not stop_with_agent:
         assert is_alive(pid)
         os.kill(pid, signal.SIGKILL)
 

@@ -74,7 +74,7 @@ def test_from_start_to_end(engine: FakeEngine, client: Client) -> None:
         engine.run(f"shop-pay-{number}", labels, published={"80/tcp": f"0.0.0.0:{8080 + number}"})
         for number in (1, 2)
     ]
-    engine.run("stranger", {})
+    engine.run("unlabeled", {})
     until(lambda: len(found(client, "pay")) == 2, "both replicas")
     one = min(found(client, "pay"), key=lambda each: each.port)
     assert (one.target, one.tags, one.status) == ("10.0.0.5:8081", ("blue",), Status.UP)

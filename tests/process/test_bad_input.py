@@ -78,7 +78,7 @@ def refused(error: EtcdError, call: Any, *arguments: Any, **fields: Any) -> None
 # What etcd refuses, and how
 
 
-def test_refusals_of_requests(rpc: Rpc) -> None:
+def test_invalid_requests_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     refused(errors.EMPTY_KEY, client.put, b"")
     refused(errors.EMPTY_KEY, client.range, b"")
@@ -116,7 +116,7 @@ def test_refusals_of_revisions(rpc: Rpc) -> None:
     assert client.range(b"rev", revision=-9).kvs[0].value == b"2"
 
 
-def test_refusals_of_transactions(rpc: Rpc) -> None:
+def test_invalid_transactions_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     puts = [op_put(b"t%d" % i) for i in range(129)]
     refused(errors.TOO_MANY_OPS, client.txn, success=puts)
@@ -481,5 +481,5 @@ def test_every_member_refuses_in_the_same_words(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
         for server in cluster.servers:
             with Rpc(server.endpoint) as rpc:
-                test_refusals_of_requests(rpc)
-                test_refusals_of_transactions(rpc)
+                test_invalid_requests_return_etcd_errors(rpc)
+                test_invalid_transactions_return_etcd_errors(rpc)

@@ -175,9 +175,9 @@ def test_leased_keys_end_over_there_unless_the_mirror_keeps_them(
         here.lease(2) as lease,
     ):
         here.put("leased/a", "1", lease=lease.id)
-        here.put("leased/lasting", "1")
+        here.put("leased/permanent", "1")
         mirror = begin(where, "make-mirror", other.endpoints, "--prefix=leased/")
-        until(lambda: there.get("leased/lasting"))
+        until(lambda: there.get("leased/permanent"))
         here.put("leased/b", "2", lease=lease.id)
         until(lambda: there.get("leased/b"))
         time.sleep(5)
@@ -189,7 +189,7 @@ def test_leased_keys_end_over_there_unless_the_mirror_keeps_them(
         here.delete("leased/b")
         until(lambda: len(there.get_prefix("leased/").kvs) == 2)
         assert interrupted(mirror)[0] == 5
-        until(lambda: [kv.key for kv in there.get_prefix("leased/")] == [b"leased/lasting"])
+        until(lambda: [kv.key for kv in there.get_prefix("leased/")] == [b"leased/permanent"])
 
 
 def test_a_mirror_without_leased_keys_leaves_them_to_their_owners(

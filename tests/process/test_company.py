@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 @pytest.mark.nightly
 def test_a_company_of_three_services(tmp_path: Path) -> None:
-    told = tmp_path / "figures.json"
+    told = tmp_path / "results.json"
     words = ["--scale=0.003", "--rounds=2", f"--directory={tmp_path}", f"--json={told}"]
     words += ["--only", "drains", "policies", "deployment", "death"]
     run = subprocess.run(

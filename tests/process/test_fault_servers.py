@@ -211,10 +211,7 @@ def test_a_point_that_does_not_exist_is_refused(tmp_path: Path) -> None:
     server.variables = {VARIABLE: "wal.after_writ=exit"}
     server.start(wait=False)
     assert server.wait(10) == ExitCode.USAGE
-    assert (
-        "point 'wal.after_writ'; valid points are wal.before_write"
-        in server.log()
-    )
+    assert "point 'wal.after_writ'; valid points are wal.before_write" in server.log()
     assert not server.data_dir.exists()
 
 
