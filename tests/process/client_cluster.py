@@ -1,7 +1,7 @@
-"""Real servers on loopback for the client's tests: ours, or any server with etcd's flags.
+"""Loopback servers for the client tests: kvstore, or any server that accepts etcd's flags.
 
-KVSTORE_TEST_SERVER chooses the server's command line (`etcd` shows that the client suits etcd,
-too). What only etcd has so far, TLS and tokens, is tested against etcd always.
+KVSTORE_TEST_SERVER selects the server command; `etcd` verifies that the client also works with
+etcd. The client's TLS and token tests always run against etcd.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from tests.support.tools import require
 SERVER = list(KVSTORE)
 ETCD = ["etcd"]
 HEARTBEAT_MS, ELECTION_MS = 50, 500
-"""Of a lonely member, whose leases may be short; others have etcd's times, or a machine that stands
-still for a moment would cost them their leader."""
+"""Timing of a single-member cluster, which allows short leases. Larger clusters use etcd's
+defaults, so that a brief host stall does not cost them their leader."""
 START_S = 20.0
 
 
 class Server:
-    """One member; may be killed, frozen and started again on the same data."""
+    """A member that can be killed, suspended and restarted on the same data."""
 
     def __init__(self, name: str, directory: Path, client_port: int, argv: list[str]) -> None:
         self.name = name
@@ -47,7 +47,7 @@ class Server:
             )
 
     def kill(self) -> None:
-        """As kill -9."""
+        """Sends SIGKILL and waits for the process to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -66,7 +66,7 @@ class Server:
 
 
 class Cluster:
-    """Members of one cluster."""
+    """The members of a cluster."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class Cluster:
                 "--initial-cluster=" + ",".join(f"{n}={u}" for n, u in peers.items()),
                 f"--initial-cluster-token={directory.name}",
                 *(pace if members == 1 else ()),
-                # Members may be added before all have been connected for five seconds.
+                # Allow adding members before all peers have been connected for five seconds.
                 "--strict-reconfig-check=false",
                 *flags,
             ]
@@ -111,7 +111,7 @@ class Cluster:
         self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Every member serves linearizable reads."""
+        """Waits until every member serves linearizable reads."""
         with Client(self.endpoints, timeout=2.0) as client:
             for each in self.servers:
 
@@ -128,11 +128,11 @@ class Cluster:
             each.kill()
 
     def client(self) -> Client:
-        """A client of all members that starts with the first one."""
+        """Returns a client for all members that connects to the first one first."""
         return Client(self.endpoints, shuffle=False)
 
     def leader(self) -> Server:
-        """Once there is one; all members must run."""
+        """Waits for a leader and returns it. All members must be running."""
         found: list[Server] = []
 
         def look() -> bool:
@@ -150,7 +150,7 @@ class Cluster:
 def cluster_fixture(
     members: int, *, server: list[str] = SERVER
 ) -> Callable[..., Iterator[Cluster]]:
-    """A fixture: a running cluster for the tests of one module."""
+    """Returns a module-scoped fixture that provides a running cluster."""
 
     @pytest.fixture(scope="module", name="cluster")
     def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

@@ -1,7 +1,7 @@
-"""A member's data directory, and processes that read it: whole, with one bit flipped, repaired.
+"""Builds a member's data directory and reads it intact, with a flipped bit, or after recovery.
 
-Run as a program it is given orders, one line of JSON each, and gives one line for each. It forks
-for every order: LMDB may crash, and may walk in circles, on pages that make no sense.
+As a script, it reads one JSON command per line and prints one line for each. It forks per command,
+because LMDB can crash or loop forever on corrupt pages.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ STATE_HASH: Final = "hash of the whole state"
 NOTICED: Final = "noticed"
 
 _PATIENCE_S: Final = 10
-"""Of CPU time: who walks in circles uses it up, and who waits for others does not."""
+"""A CPU time limit: an infinite loop exhausts it, but waiting for other processes does not."""
 _COMPACTED: Final = 300
 _KEYS: Final = 250
 _CLUSTER, _MEMBER = 0xC, 0xA
 
 Reading = dict[str, Any]
-"""Everything that clients can read and members compare, by name."""
+"""Everything that clients can read or members compare, by name."""
 
 
 def _config(directory: Path) -> NodeConfig:
@@ -68,7 +68,7 @@ def _config(directory: Path) -> NodeConfig:
 
 
 def build(directory: Path) -> None:
-    """A data directory of a member that was stopped in order; all tables have records."""
+    """Creates the data directory of a cleanly stopped member, with records in every table."""
     config = _config(directory)
     files = MemberFiles.lock(config, OsHost())
     files.begin()
@@ -117,14 +117,14 @@ def _requests() -> Iterator[tuple[CommandKind, Any]]:
 
 
 def _key(number: int) -> bytes:
-    """Some are longer than what a page of LMDB takes as a key."""
+    """Returns a key. Some exceed LMDB's maximum key size."""
     return b"key %03d" % number + (b" long" * 120 if number % 25 == 0 else b"")
 
 
 def read_all(machine: Machine) -> Reading:
-    """What clients read (at several revisions, in several ways) and what members compare.
+    """Performs all kinds of client reads at several revisions and computes the member hashes.
 
-    Each by itself: a reading that is refused as damage stands there as NOTICED.
+    The reads are independent. One that fails on corruption is recorded as NOTICED.
     """
     reading: Reading = {"revision": machine.revision, "compact": machine.compact_revision}
     for name, read in _readings(machine):
@@ -167,7 +167,7 @@ def _digest(data: bytes) -> str:
 
 
 def _read(directory: Path) -> Reading:
-    """What a member that starts on the store as it is would serve. Damage condemns the store."""
+    """Returns what a member would serve from the store as is. Marks a corrupt store for rebuild."""
     files = MemberFiles.lock(_config(directory), OsHost())
     assert files.store_trusted()
     try:
@@ -181,7 +181,7 @@ def _read(directory: Path) -> Reading:
 
 
 def _restart(directory: Path) -> Reading:
-    """What a member serves after a start with everything that belongs to it."""
+    """Returns what a member serves after a full startup with recovery."""
     config = _config(directory)
     files = MemberFiles.lock(config, OsHost())
     wal, start, machine = recover(files, config)
@@ -193,7 +193,7 @@ def _restart(directory: Path) -> Reading:
 
 
 def _in_a_child(order: dict[str, str]) -> Reading:
-    """Obeys in a process of its own, which may come to any end."""
+    """Runs a command in a child process, which may crash."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:

@@ -1,11 +1,10 @@
-"""Opens damaged stores, each in a process of its own, since LMDB may die of what it reads.
+"""Opens corrupt stores in child processes, because LMDB can crash on them.
 
     python -m tests.process.damaged_store
 
-One command a line, answered by one line: a word that says what happened, and digests.
-`read FILE` opens a store file, reads all of it, writes to it and reads it again.
-`start DIRECTORY` starts a member on a data directory; it must put its state together.
-Each command runs in a fork, so what it dies of ends nothing else.
+Reads one command per line and prints one line with the outcome and digests. `read FILE` opens a
+store file, reads everything, writes to it and reads again. `start DIRECTORY` starts a member, which
+must recover its state. Each command runs in a fork, so a crash affects nothing else.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ PATIENCE_S = 20
 
 
 def state_of(machine: Machine) -> str:
-    """Two digests: HashKV, which members compare, and one over everything that can be read."""
+    """Returns two digests: HashKV, which members compare, and one of all readable data."""
     digest = hashlib.blake2b(digest_size=16)
     everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
     with machine.view() as view:
@@ -48,7 +47,7 @@ def state_of(machine: Machine) -> str:
 
 
 def write_more(machine: Machine) -> None:
-    """Enough to use free pages, to split some, and to free others."""
+    """Writes enough to reuse free pages, split pages and free others."""
     for number in range(40):
         key = b"key/%03d" % (number * 7 % 120)
         request = rpc_pb2.PutRequest(key=key, value=b"new" * (number * 13 % 300))

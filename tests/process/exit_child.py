@@ -1,11 +1,11 @@
-"""Programs that end with a client in some state or other; none of them may hang.
+"""Scenarios that exit with a client in various states. None of them may hang.
 
     python -m tests.process.exit_child ENDPOINT
 
-Each line on standard input is an order, "WAY TIMES", and is answered with the exit codes of so many
-runs, in one line of JSON. Each run is a fork, so that it costs no imports; it ends as any program
-does, by the interpreter's own shutdown. A run that does not end is killed after some seconds, says
-on standard error where it hung, and is the last one of its order.
+Each input line has the form "SCENARIO TIMES" and produces a JSON line with the exit codes of that
+many runs. Runs are forked to avoid import time, and exit through the interpreter's normal shutdown.
+A run that hangs prints its stack to stderr, is killed after a few seconds, and cancels the
+remaining runs of that line.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.support.quiet import within_s
 HANGS_AFTER_S = round(within_s(8))
 WAYS: dict[str, Callable[[], None]] = {}
 KEPT: list[Any] = []
-"""What a program holds until the end."""
+"""Objects that stay referenced until the interpreter exits."""
 
 
 def way(body: Callable[[], None]) -> Callable[[], None]:
@@ -46,14 +46,14 @@ def client() -> Client:
 
 
 def watching(of: Client) -> Watch:
-    """A watch that has seen an event."""
+    """Returns a watch that has received an event."""
     watch = of.watch("exit/", prefix=True)
     of.put("exit/key", "")
     next(watch)
     return watch
 
 
-# In order, and not.
+# Clean and unclean shutdowns.
 
 
 @way
@@ -87,7 +87,7 @@ def forgets_everything() -> None:
 @way
 def raises() -> None:
     watching(client())
-    raise RuntimeError("this program fails")
+    raise RuntimeError("intentional failure")
 
 
 @way
@@ -120,7 +120,7 @@ def works_in_threads() -> None:
     seen.wait()
 
 
-# What the interpreter itself ends, after it has killed the threads.
+# Objects that the interpreter finalizes after it has killed the threads.
 
 
 def resumed_never(open_one: Callable[[Client], AbstractContextManager[Any]]) -> None:
@@ -145,7 +145,7 @@ def raises_out_of_a_loop() -> None:
 
     mine = changes()
     for _ in mine:
-        raise RuntimeError("this program fails")
+        raise RuntimeError("intentional failure")
 
 
 @way
@@ -209,7 +209,7 @@ def breaks_a_snapshot_off() -> None:
 
 
 class Owner:
-    """An object that cleans up after itself, as late as it may be."""
+    """An object that cleans up in its finalizer."""
 
     def __init__(self) -> None:
         self.client = client()
@@ -227,7 +227,7 @@ def closes_in_a_finalizer() -> None:
 
 @way
 def writes_in_a_finalizer() -> None:
-    """Without threads of the client that is as good as at any other time."""
+    """Without client threads, a call from a finalizer works like any other."""
 
     class Writer:
         def __init__(self) -> None:
@@ -241,7 +241,7 @@ def writes_in_a_finalizer() -> None:
     keep(Writer())
 
 
-# The awaited client.
+# The asyncio client.
 
 
 async def awaited() -> tuple[AsyncClient, AsyncWatch]:
@@ -281,7 +281,7 @@ def awaits_in_a_thread() -> None:
 
 
 def fork(times: int) -> bool:
-    """Whether this is one of the runs, or their parent, which returns when all have ended."""
+    """Forks the runs in sequence. Returns True in a child, and False in the parent at the end."""
     codes = []
     for _ in range(times):
         process = os.fork()
@@ -297,7 +297,7 @@ def fork(times: int) -> bool:
 
 
 def ordered() -> Callable[[], None] | None:
-    """What this run is to do; None in the parent, once there are no more orders."""
+    """Returns the scenario to run in a child, or None in the parent at the end of the input."""
     for order in sys.stdin:
         name, times = order.split()
         if fork(int(times)):

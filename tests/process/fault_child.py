@@ -1,15 +1,14 @@
-"""Members that die at armed fault points: a server of jobs that forks, so that none costs imports.
+"""A fork server that runs members until they crash at armed fault points.
 
     python -m tests.process.fault_child
 
-A job is a JSON object in one line on standard input; it runs in a process of its own, which says
-in JSON lists what it does, and dies where it is told to. The last line of each job is
-["ended", exit code] and comes from the parent, which survives.
+Each input line is a job in JSON. A job runs in its own process and reports its actions as JSON
+lists. The parent prints the last line of each job, ["ended", exit code].
 
-    {"job": "live",    "directory": D, "faults": "wal.after_write=exit:3", "seed": 1}
-    {"job": "join",    …}             two members over TCP, the second gets its state as a snapshot
-    {"job": "settle",  …}             starts what is there, reads all of it, and stops in order
-    {"job": "replay",  "directory": D, "seed": 123}   log and snapshots alone, up to entry 123
+    {"job": "live",   "directory": D, "faults": "wal.after_write=exit:3", "seed": 1}
+    {"job": "join",   …}   two members over TCP; the second receives a snapshot
+    {"job": "settle", …}   restarts the member, reads everything and stops cleanly
+    {"job": "replay", "directory": D, "seed": 123}   WAL and snapshots only, up to entry 123
 """
 
 from __future__ import annotations
@@ -43,16 +42,16 @@ from tests.unit.store.node.nodes import get, until
 KEYS = 24
 VALUE_BYTES = 1500
 TOGETHER = 6
-"""Writes under way at once."""
+"""Number of concurrent writes."""
 
 
 def tell(*words: Any) -> None:
-    """One line, past every buffer: it must be out before the next step can kill us."""
+    """Writes one line unbuffered, because the next step may kill the process."""
     os.write(1, json.dumps(words).encode() + b"\n")
 
 
 def config(directory: Path, name: str, cluster: dict[str, str], state: str = "new") -> NodeConfig:
-    """Everything small, so that segments are cut and snapshots are made within a second."""
+    """Returns a config with small limits, so that segments and snapshots occur within a second."""
     url = (cluster[name],)
     return NodeConfig(
         name=name,
@@ -71,7 +70,7 @@ def config(directory: Path, name: str, cluster: dict[str, str], state: str = "ne
 
 
 def urls_of(directory: Path) -> dict[str, str]:
-    """Where the two members of `join` are, in every life of this directory."""
+    """Returns the peer URLs of the two members of `join`, which are stable across restarts."""
     ports = json.loads((directory / "ports").read_text())
     return {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
 
@@ -84,7 +83,7 @@ def lonely(directory: Path) -> Node:
 
 
 class Traffic:
-    """Writes with values that occur once; says before and after each what it does."""
+    """Writes unique values and reports each request and its acknowledgment."""
 
     def __init__(self, node: Node, seed: int) -> None:
         self._node = node
@@ -150,7 +149,7 @@ async def compact(node: Node, revision: int) -> None:
 
 
 async def live(directory: Path, seed: int) -> None:
-    """A member's life in small: writing, snapshots, compaction, defragmentation, an orderly end."""
+    """Runs a short member lifecycle: writes, snapshots, compaction, defragmentation, shutdown."""
     node = lonely(directory)
     try:
         await node.start()
@@ -184,7 +183,7 @@ async def attempt(work: Awaitable[Any]) -> None:
 
 
 async def join(directory: Path, seed: int) -> None:
-    """A second member joins and gets the state as a snapshot; then both write."""
+    """Adds a second member, which receives a snapshot, and then writes through both."""
     urls = urls_of(directory)
     first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
@@ -213,7 +212,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
     raft = first.running.core.raft
-    # Alone it leads and applies all that its log holds, unless that says that it is not alone.
+    # A single member elects itself and applies its whole log, unless the log adds a second member.
     await until(
         lambda: (
             len(first.machine.members) > 1
@@ -232,7 +231,7 @@ async def settle_both(directory: Path, seed: int) -> None:
 
 
 async def report(node: Node, word: str, seed: int) -> None:
-    """Everything that can be read, then one more write: the member must be of use."""
+    """Writes one more key to prove that the member works, and reports all data and hashes."""
     everything = await get(node, b"\0", range_end=b"\0")
     pairs = {
         kv.key.decode(): (kv.value.decode().partition(" ")[0], kv.mod_revision)
@@ -245,7 +244,7 @@ async def report(node: Node, word: str, seed: int) -> None:
 
 
 async def hashes(node: Node) -> list[int]:
-    """Of the history and of the whole state, and the index of the entry that they are behind."""
+    """Returns the history and state hashes, with the applied index at which they were taken."""
     while True:
         index = node.machine.applied_index
         answer = await node.hash_kv(0)
@@ -255,13 +254,13 @@ async def hashes(node: Node) -> list[int]:
 
 
 async def hashes_at_one_index(one: Node, other: Node) -> list[list[int]] | None:
-    """None while one has applied more than the other: they still announce themselves."""
+    """Returns None while the applied indexes differ, as when members are publishing attributes."""
     both = [await hashes(one), await hashes(other)]
     return both if both[0][-1] == both[1][-1] else None
 
 
 def replay(directory: Path, index: int) -> None:
-    """Log and snapshots alone: recovered, and everything up to this entry applied."""
+    """Recovers from the WAL and snapshots alone and applies the entries up to `index`."""
     own = config(directory.parent, directory.name, {directory.name: "http://a:2380"})
     files = MemberFiles.lock(own, OsHost())
     wal, start, machine = recover(files, own)
@@ -294,7 +293,7 @@ def machine_hashes(machine: Machine) -> list[int]:
 
 
 async def unless_it_ends(node: Node, work: Awaitable[None]) -> None:
-    """Does `work` while the member lives; says why it ended if it does."""
+    """Runs `work` until it finishes or the member stops, and reports the reason for a stop."""
     working = asyncio.ensure_future(work)
     ending = asyncio.ensure_future(node.wait_stopped())
     await asyncio.wait((working, ending), return_when=asyncio.FIRST_COMPLETED)
@@ -309,7 +308,7 @@ async def unless_it_ends(node: Node, work: Awaitable[None]) -> None:
 
 
 LIMIT_S = 40
-"""A job that takes longer is ended by the system, and counts as failed."""
+"""A job that takes longer is killed by SIGALRM and fails."""
 
 JOBS: dict[str, Callable[[Path, int], Any]] = {
     "live": live,
@@ -329,7 +328,7 @@ def run(job: dict[str, Any]) -> None:
     if job.get("faults"):
         faults.arm(faults.parse(job["faults"]))
     else:
-        faults.install(lambda name: None)  # counts what is passed
+        faults.install(lambda name: None)  # only counts the fault points reached
     asyncio.run(JOBS[job["job"]](directory, job.get("seed", 0)))
     tell("passed", {name: count for name, count in faults.passed.items() if count})
 

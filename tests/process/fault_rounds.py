@@ -1,4 +1,4 @@
-"""One round: a member dies at a fault point, starts again, is compared with what it had said."""
+"""One round: a member crashes at a fault point, restarts, and is checked against its history."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Pairs = dict[str, tuple[str, int]]
 
 @dataclass
 class Outcome:
-    """How a job ended, and what it said before."""
+    """A job's exit code and output."""
 
     code: int
     said: list[list[Any]]
@@ -35,14 +35,14 @@ class Outcome:
         return self.code == EXIT_CODE
 
     def word(self, name: str) -> Any:
-        """What came behind `name`; fails with everything that was said if nothing did."""
+        """Returns the last value reported under `name`, and fails if there is none."""
         found = [words[1] for words in self.said if words[0] == name]
         assert found, (self.code, self.said[-3:])
         return found[-1]
 
 
 class Forker:
-    """The server of jobs (`fault_child`)."""
+    """Runs jobs on the fork server (`fault_child`)."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
@@ -67,7 +67,7 @@ class Forker:
             if words[0] == "ended":
                 return Outcome(words[1], said)
             said.append(words)
-        raise AssertionError(f"the server of jobs ended: {said[-3:]}")
+        raise AssertionError(f"the fork server exited: {said[-3:]}")
 
     def close(self) -> None:
         assert self._process.stdin is not None
@@ -88,12 +88,12 @@ def forker() -> Iterator[Forker]:
 
 @dataclass
 class History:
-    """What was asked for, and what was acknowledged, over all lives of a directory."""
+    """The requested and acknowledged writes across all runs on a directory."""
 
     asked: dict[str, dict[str, str | None]] = field(default_factory=dict)
-    """Request to its effects: key to value, None for a deletion. Values occur once."""
+    """Effects by request: key to unique value, or None for a deletion."""
     acked: dict[str, int] = field(default_factory=dict)
-    """Request to the revision that it was told."""
+    """Acknowledged revision by request."""
 
     def copy(self) -> History:
         return History(dict(self.asked), dict(self.acked))
@@ -106,8 +106,8 @@ class History:
                 self.acked[words[1]] = words[2]
 
     def judge(self, pairs: Pairs, revision: int) -> None:
-        """Every acknowledged write is there unless a later one replaced it, and nothing else is."""
-        assert revision >= max(self.acked.values(), default=0), "the revision went back"
+        """Asserts that the store holds the latest acknowledged writes and nothing unrequested."""
+        assert revision >= max(self.acked.values(), default=0), "the revision decreased"
         by_value = {
             value: name for name, effects in self.asked.items() for value in effects.values()
         }
@@ -127,32 +127,39 @@ class History:
             told_at, told = latest.get(key, (0, None))
             value, found_at = pairs.get(key, (None, 0))
             if value is None:
-                assert told is None or key in open_deletes, f"{key} is gone, told {told}"
+                assert told is None or key in open_deletes, (
+                    f"{key} is missing, but {told} was acknowledged"
+                )
                 continue
             name = by_value.get(value)
-            assert name is not None, f"{key} holds {value}, which nobody wrote"
+            assert name is not None, f"{key} holds {value}, which was never written"
             assert self.asked[name].get(key) == value, f"{value} was not written to {key}"
             if name in self.acked:
                 assert found_at == self.acked[name], f"{key}: {value} moved to {found_at}"
-                assert value == told, f"{key} holds {value}, later it was told {told} at {told_at}"
+                assert value == told, (
+                    f"{key} holds {value}, but {told} was acknowledged later, at {told_at}"
+                )
             else:
-                assert found_at > told_at, f"{key}: {value} at {found_at} under {told_at}"
+                assert found_at > told_at, (
+                    f"{key}: {value} at {found_at} is not newer than {told_at}"
+                )
 
 
 class Referee:
-    """Looks at the files of members that died, starts them again, and compares."""
+    """Checks the files of crashed members, restarts them and verifies their state."""
 
     def __init__(self, jobs: Forker) -> None:
         self._jobs = jobs
 
     def clean(self, data_dir: Path) -> None:
-        """The offline check finds nothing (nothing to be found is there before the beginning)."""
+        """Asserts that the offline check passes, if the data directory exists yet."""
         if (data_dir / "member").exists():
             report = check_data_dir(data_dir)
             assert report.clean, report.findings
 
     def settle(self, directory: Path, history: History, seed: int, job: str = "settle") -> None:
-        """Starts what died, compares it with the history, stops it, and replays its log."""
+        """Restarts the members, verifies them against the history, stops them and replays their
+        logs."""
         members = [directory / "a", *([directory / "b"] if job != "settle" else [])]
         for data_dir in members:
             self.clean(data_dir)
@@ -165,7 +172,7 @@ class Referee:
             if not (data_dir / "member" / "wal").exists():
                 continue
             self.clean(data_dir)
-            # Nobody starts here again, so the store can go in its place.
+            # This directory is not used again, so the store can be deleted in place.
             shutil.rmtree(data_dir / "member" / "db")
             hashes = settled["hashes"]
             replayed = self._jobs.run("replay", data_dir, seed=hashes[-1])

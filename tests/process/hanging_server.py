@@ -1,8 +1,8 @@
-"""A server whose disk, or whose event loop, hangs for as long as a file exists.
+"""A server whose disk or event loop hangs while a marker file exists.
 
-Run as `python hanging_server.py serve …` with HANG=PATH: `PATH.disk` holds each sync of a file,
-`PATH.loop` the loop, as a read from a volume does that is gone. PATIENCE is that of the watchdog,
-in its looks.
+Run it as `python hanging_server.py serve …` with HANG=PATH. `PATH.disk` blocks every file sync.
+`PATH.loop` blocks the event loop, like a read from a detached volume. `PATIENCE` sets the
+watchdog's limit, as a number of checks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Which byte of an LMDB file is what: the tables' trees, page by page, from the format itself.
+"""Maps the bytes of an LMDB file to its tables, pages and page regions.
 
-Of LMDB's format (`struct MDB_page`, `MDB_node`, `MDB_db`, `MDB_meta` in its `mdb.c`) only as much
-is read here as it takes to find every page that a reader can reach.
+Parses only as much of the format (`struct MDB_page`, `MDB_node`, `MDB_db` and `MDB_meta` in
+`mdb.c`) as is needed to find every reachable page.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ __all__ = ("PAGE_BYTES", "Region", "regions")
 
 PAGE_BYTES: Final = 4096
 _PAGE: Final = struct.Struct("<QHHHH")
-"""Number, padding, flags, end of the node pointers, start of the nodes."""
+"""Page number, padding, flags, end of the node pointers, start of the nodes."""
 _NODE: Final = struct.Struct("<HHHH")
-"""Size or page (low, high, and for branches flags as the highest), size of the key."""
+"""Data size or child page (low, high, and flags as the top word in branches), key size."""
 _TREE: Final = struct.Struct("<IHHQQQQQ")
 """Padding, flags, depth, branch, leaf and overflow pages, records, root."""
 _META: Final = struct.Struct("<IIQQ")
@@ -26,7 +26,7 @@ _NO_PAGE: Final = (1 << 64) - 1
 
 
 class Region(NamedTuple):
-    """Bytes start..end of the file and what stands there, such as ("keys", "leaf", "header")."""
+    """A byte range of the file and its role, such as ("keys", "leaf", "header")."""
 
     table: str
     page: str
@@ -36,7 +36,7 @@ class Region(NamedTuple):
 
     @property
     def kind(self) -> tuple[str, str, str]:
-        """What stands there."""
+        """The table, page type and part."""
         return self.table, self.page, self.part
 
 
@@ -91,7 +91,7 @@ class _Walk:
 
 
 def regions(data: bytes) -> list[Region]:
-    """All that can be reached from the newer meta page, the meta pages, and what is left over."""
+    """Returns the regions reachable from the newer meta page, the meta pages, and unused pages."""
     walk = _Walk(data, [])
     newest = max((0, PAGE_BYTES), key=lambda at: _transaction(data, at))
     for at in (0, PAGE_BYTES):

@@ -1,9 +1,9 @@
-"""A small HTTP service that registers itself: what the tests of rolling restarts restart.
+"""A self-registering HTTP service for the rolling restart tests.
 
     python -m tests.process.registered_http ENDPOINTS SERVICE ID PORT
 
-Answers every GET with its id, after a few milliseconds. At a SIGTERM it deregisters first, then
-finishes what it has, and ends with code 0.
+Responds to every GET with its ID after a few milliseconds. On SIGTERM it deregisters, finishes
+in-flight requests and exits with code 0.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ WORK_S = 0.005
 def main(endpoints: str, service: str, id: str, port: str) -> None:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            time.sleep(WORK_S)  # the work that a request makes
+            time.sleep(WORK_S)  # simulated work
             self.send_response(200)
             self.end_headers()
             self.wfile.write(id.encode())
 
         def log_message(self, *_: object) -> None:
-            """Says nothing."""
+            """Suppresses the request log."""
 
     class Server(ThreadingHTTPServer):
-        daemon_threads = False  # closing waits for requests under way
+        daemon_threads = False  # close waits for in-flight requests
         request_queue_size = 128
 
     server = Server(("127.0.0.1", int(port)), Handler)
-    # `shutdown` waits for the loop that this very thread runs.
+    # `shutdown` would deadlock in this thread, which runs the loop that it waits for.
     signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=server.shutdown).start())
     with Client(endpoints) as client:
         client.registry.register(

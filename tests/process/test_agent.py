@@ -1,4 +1,4 @@
-"""The agent with real programs and a real cluster: order of the end, codes, crashes, outages."""
+"""The agent with real applications and a real cluster: shutdown, exit codes, crashes, outages."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 @pytest.fixture
 def run(cluster: Cluster, tmp_path: Path) -> Iterator[Run]:
-    """Starts agents of this cluster."""
+    """Returns a function that starts agents for this cluster."""
     agents: list[Agent] = []
 
     def start(*flags: str) -> Agent:
@@ -61,7 +61,7 @@ def port() -> int:
 
 
 class Watcher:
-    """Hears of a service as a subscriber that acknowledges; notes when it heard of what."""
+    """An acknowledging subscriber that records a service's events with their arrival times."""
 
     def __init__(self, client: Client, service: str, subscriber: str = "") -> None:
         self.heard: list[tuple[float, InstanceEvent]] = []
@@ -116,13 +116,13 @@ def await_status(client: Client, service: str, status: Status) -> Instance:
 
 
 def results(client: Client, service: str) -> dict[str, Status]:
-    """What the checks of the only instance found."""
+    """Returns the check results of the service's only instance."""
     (instance,) = found(client, service)
     return {each.name: each.status for each in instance.check_results}
 
 
 def notes(path: Path) -> dict[str, float]:
-    """What a service wrote down: word and time."""
+    """Returns the events that a sample service logged, with their times."""
     if not path.exists():
         return {}
     return {word: float(at) for word, at in map(str.split, path.read_text().splitlines())}
@@ -136,7 +136,7 @@ def shell_service(path: Path) -> tuple[str, ...]:
     return ("--", "sh", "-c", SHELL_SERVICE, "service", str(path))
 
 
-def test_from_starting_to_up_and_deregistered_before_the_signal(
+def test_registers_becomes_up_and_deregisters_before_forwarding_sigterm(
     run: Run, client: Client, watching: Callable[..., Watcher], port: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "notes"
@@ -158,21 +158,23 @@ def test_from_starting_to_up_and_deregistered_before_the_signal(
     (result,) = instance.check_results
     assert (result.name, result.output) == ("http", "HTTP 200 OK\nas the state says")
     with client.registry.resolver("payment") as resolver:
-        until(resolver.instances, "the resolver knows it")
+        until(resolver.instances, "the resolver has the instance")
         gone: list[float] = []
         resolver.on_change(lambda _: gone.append(time.time()))
         asked = time.time()
         code = agent.stop()
-    assert time.time() - asked < 60, "nobody waits for the drain time when everybody knows"
-    assert code == 5, "the program's own exit code"
-    assert asked < gone[0] < notes(path)["SIGTERM"], "all knew before the program got its signal"
+    assert time.time() - asked < 60, "the drain finishes early once all subscribers acknowledge"
+    assert code == 5, "the application's exit code"
+    assert asked < gone[0] < notes(path)["SIGTERM"], (
+        "subscribers are notified before the application gets the signal"
+    )
     assert watcher.reason("deregistered") == "stopped by SIGTERM"
     assert "all 2 subscribers acknowledged" in agent.log()
 
     assert not found(client, "payment")
 
 
-def test_a_shell_program_without_a_check_and_who_cannot_acknowledge(
+def test_drain_runs_in_full_for_a_watcher_that_cannot_acknowledge(
     run: Run, client: Client, watching: Callable[..., Watcher], tmp_path: Path
 ) -> None:
     path = tmp_path / "notes"
@@ -181,18 +183,18 @@ def test_a_shell_program_without_a_check_and_who_cannot_acknowledge(
     agent = run(*flags, "-w", "json", *shell_service(path))
     instance = await_status(client, "shell", Status.UP)
     assert (instance.address, instance.port) == ("10.9.8.7", 9000)
-    until(lambda: "started" in notes(path), "the program runs")
+    until(lambda: "started" in notes(path), "the application is running")
     asked = time.time()
     agent.send(signal.SIGINT)
     watcher.when("deregistered")
-    assert agent.process.poll() is None, "it was deregistered first"
-    assert agent.wait() == 130, "sh was ended by the SIGINT that was passed on"
-    assert time.time() - asked >= 3.0, "a watch without an id cannot say that it knows"
+    assert agent.process.poll() is None, "the instance is deregistered before the agent exits"
+    assert agent.wait() == 130, "sh was terminated by the forwarded SIGINT"
+    assert time.time() - asked >= 3.0, "a watch without a subscriber ID cannot acknowledge"
     assert agent.output() == "hello from the shell\n"
     assert '"msg": "received SIGINT; deregistering"' in agent.log()
 
 
-def test_a_second_signal_ends_the_waiting_and_a_third_kills(
+def test_second_signal_skips_the_drain_and_third_kills(
     run: Run, client: Client, watching: Callable[..., Watcher], tmp_path: Path
 ) -> None:
     watching("stubborn")
@@ -200,32 +202,32 @@ def test_a_second_signal_ends_the_waiting_and_a_third_kills(
     script = f"trap 'echo got >> {tmp_path}/got' TERM; echo up; while :; do sleep 0.05; done"
     agent = run(*flags, "--", "sh", "-c", script)
     await_status(client, "stubborn", Status.UP)
-    until(lambda: agent.output() == "up\n", "the program has its trap")
+    until(lambda: agent.output() == "up\n", "the trap is installed")
     agent.send(signal.SIGTERM)
-    until(lambda: "not all clients acknowledged" in agent.log(), "the agent waits")
+    until(lambda: "not all clients acknowledged" in agent.log(), "the agent is draining")
     assert not (tmp_path / "got").exists()
     agent.send(signal.SIGTERM)
-    until(lambda: (tmp_path / "got").exists(), "the signal was passed on")
+    until(lambda: (tmp_path / "got").exists(), "the signal is forwarded")
     agent.send(signal.SIGTERM)
     assert agent.wait() == 137
 
 
-def test_a_program_that_does_not_stop_is_killed(run: Run, client: Client) -> None:
+def test_application_is_killed_after_the_stop_timeout(run: Run, client: Client) -> None:
     flags = ("--service=deaf", "--port=9002", "--drain=0s", "--stop-timeout=300ms")
     agent = run(*flags, "--", "sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.05; done")
     await_status(client, "deaf", Status.UP)
-    until(lambda: agent.output() == "up\n", "the program ignores the signal")
+    until(lambda: agent.output() == "up\n", "the application ignores the signal")
     assert agent.stop() == 137
     assert "has not exited within 0.3 s; killing it" in agent.log()
 
 
-def test_a_program_that_ends_is_deregistered_at_once(
+def test_exited_application_is_deregistered_immediately(
     run: Run, client: Client, watching: Callable[..., Watcher], tmp_path: Path
 ) -> None:
     watcher = watching("short")
 
     def ended(way: str) -> Agent:
-        """One whose program ended so once it was registered."""
+        """Returns an agent whose application ran the given exit command after registration."""
         told = tmp_path / way.partition(" ")[0]
         script = f"while ! test -e {told}; do sleep 0.05; done; {way}"
         agent = run("--service=short", "--port=9003", "--", "sh", "-c", script)
@@ -241,7 +243,7 @@ def test_a_program_that_ends_is_deregistered_at_once(
     assert not found(client, "short")
 
 
-def test_a_check_that_fails_takes_it_out_and_brings_it_back(
+def test_instance_status_tracks_check_failure_and_recovery(
     run: Run, client: Client, port: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "notes"
@@ -251,10 +253,12 @@ def test_a_check_that_fails_takes_it_out_and_brings_it_back(
     agent = run("--service=flaky", f"--port={port}", *pace, *checks, *python_service(port, path))
     await_status(client, "flaky", Status.UP)
     everything = {"cmd": Status.UP, "http": Status.UP, "tcp": Status.UP}
-    until(lambda: results(client, "flaky") == everything, "all results are told")
+    until(lambda: results(client, "flaky") == everything, "all check results are reported")
     state.write_text("503")
     why = ("check_failed", "http: HTTP 503 Service Unavailable")
-    until(lambda: [each.reason for each in found(client, "flaky")] == [why], "it says why")
+    until(
+        lambda: [each.reason for each in found(client, "flaky")] == [why], "the reason is reported"
+    )
     instance = await_status(client, "flaky", Status.DOWN)
     assert not instance.silent
     state.write_text("429")
@@ -264,7 +268,7 @@ def test_a_check_that_fails_takes_it_out_and_brings_it_back(
     assert agent.stop() == 0
 
 
-def test_a_check_that_never_passes_says_why(
+def test_check_that_never_passes_reports_the_reason(
     run: Run, client: Client, port: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "notes"
@@ -275,7 +279,7 @@ def test_a_check_that_never_passes_says_why(
         lambda: (
             [each.reason.text for each in found(client, "lost")] == ["http: HTTP 404 Not Found"]
         ),
-        "the instance says why",
+        "the reason is reported",
     )
     assert results(client, "lost")["http"] is Status.STARTING
     told = client.registry.explain("lost", "lost-1")
@@ -286,9 +290,7 @@ def test_a_check_that_never_passes_says_why(
     assert agent.stop() == 0
 
 
-def test_signals_of_other_kinds_are_passed_on(
-    run: Run, client: Client, port: int, tmp_path: Path
-) -> None:
+def test_other_signals_are_forwarded(run: Run, client: Client, port: int, tmp_path: Path) -> None:
     path = tmp_path / "notes"
     agent = run("--service=hup", f"--port={port}", "--check=tcp", *python_service(port, path))
     await_status(client, "hup", Status.UP)
@@ -298,17 +300,17 @@ def test_signals_of_other_kinds_are_passed_on(
     assert agent.stop() == 0
 
 
-def test_something_that_runs_elsewhere(run: Run, client: Client) -> None:
+def test_registers_an_external_service_without_a_command(run: Run, client: Client) -> None:
     agent = run("--service=db", "--port=5432", "--address=10.0.1.9", "--ttl=3s")
     await_status(client, "db", Status.UP)
-    time.sleep(4.5)  # longer than the TTL: it lives by its heartbeats
+    time.sleep(4.5)  # longer than the TTL, so heartbeats are required
     assert found(client, "db")[0].status is Status.UP
     assert agent.stop() == 0
     assert not found(client, "db")
 
 
 @pytest.mark.parametrize("stop_with_agent", [True, False])
-def test_an_agent_that_is_killed_takes_its_program_along_if_wanted(
+def test_stop_with_agent_controls_whether_the_application_survives(
     run: Run, client: Client, tmp_path: Path, stop_with_agent: bool
 ) -> None:
     service = "along" if stop_with_agent else "alone"
@@ -318,24 +320,24 @@ def test_an_agent_that_is_killed_takes_its_program_along_if_wanted(
     times = ("--ttl=1s", "--grace=1s")
     agent = run(f"--service={service}", "--port=9004", *times, flag, "--", "sh", "-c", script)
     await_status(client, service, Status.UP)
-    until(lambda: pid_file.exists() and pid_file.read_text().strip(), "the program runs")
+    until(lambda: pid_file.exists() and pid_file.read_text().strip(), "the application is running")
     pid = int(pid_file.read_text())
     agent.send(signal.SIGKILL)
     agent.wait()
     if stop_with_agent:
-        until(lambda: not is_alive(pid), "the program ended with its agent", timeout_s=5.0)
-    until(lambda: not found(client, service), "expiry has done its work", timeout_s=10.0)
+        until(lambda: not is_alive(pid), "the application exits with its agent", timeout_s=5.0)
+    until(lambda: not found(client, service), "the instance expires", timeout_s=10.0)
     if not stop_with_agent:
         assert is_alive(pid)
         os.kill(pid, signal.SIGKILL)
 
 
-def test_killed_with_9_down_and_gone_on_time(
+def test_killed_agent_goes_down_after_ttl_and_expires_after_grace(
     run: Run, client: Client, watching: Callable[..., Watcher], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """DOWN between last heartbeat + TTL and 1 s later, gone between + grace and 1 s later.
+    """The instance is DOWN within 1 s after the TTL, and removed within 1 s after the grace period.
 
-    The registration is the last heartbeat, or somewhat before it.
+    The last heartbeat is the registration or comes shortly after it.
     """
     ttl_s, grace_s, late_s = 2, 3, within_s(1)
     watcher = watching("crash")
@@ -356,11 +358,11 @@ def test_killed_with_9_down_and_gone_on_time(
                 f" (TTL {ttl_s} s, grace {grace_s} s, a heartbeat every {ttl_s / 3:.2f} s)"
             )
         assert began + ttl_s <= down <= killed + ttl_s + late_s
-        # Not counted from `down`: that may have reached us late on a busy machine.
+        # Not measured from `down`, which may have been delivered late on a busy host.
         assert began + ttl_s + grace_s <= gone <= killed + ttl_s + grace_s + late_s
 
 
-def test_an_outage_of_the_cluster_and_its_return(
+def test_agent_survives_a_cluster_outage(
     run: Run, cluster: Cluster, client: Client, port: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "notes"
@@ -369,18 +371,18 @@ def test_an_outage_of_the_cluster_and_its_return(
     agent = run(*flags, *python_service(port, path, 4))
     first = await_status(client, "steady", Status.UP)
     server.kill()
-    until(lambda: "is unavailable for" in agent.log(), "the agent noticed")
+    until(lambda: "is unavailable for" in agent.log(), "the agent detects the outage")
     server.start()
-    until(lambda: "is available again for" in agent.log(), "the agent is back", timeout_s=30.0)
+    until(lambda: "is available again for" in agent.log(), "the agent reconnects", timeout_s=30.0)
     assert await_status(client, "steady", Status.UP).id == first.id
-    # Removed behind its back, it comes again by itself, as it is.
+    # An instance that is deleted externally is registered again unchanged.
     client.delete(f"/kvstore/services/default/steady/{first.id}")
     until(lambda: "registered default/steady" in agent.log().partition("again")[2], "again")
     await_status(client, "steady", Status.UP)
     server.kill()
     try:
         asked = time.monotonic()
-        assert agent.stop() == 4, "also without a cluster the program is stopped in order"
+        assert agent.stop() == 4, "the application stops cleanly even without a cluster"
         assert time.monotonic() - asked < within_s(9)
         assert "cannot deregister" in agent.log()
         assert "SIGTERM" in notes(path)
@@ -388,20 +390,22 @@ def test_an_outage_of_the_cluster_and_its_return(
         server.start()
 
 
-def test_started_before_the_cluster(
+def test_agent_can_start_before_the_cluster(
     run: Run, cluster: Cluster, client: Client, tmp_path: Path
 ) -> None:
     (server,) = cluster.servers
     server.kill()
     agent = run("--service=early", "--port=9005", *shell_service(tmp_path / "notes"))
-    until(lambda: "started" in notes(tmp_path / "notes"), "the program does not wait")
-    until(lambda: "is unavailable for" in agent.log(), "the agent says so")
+    until(
+        lambda: "started" in notes(tmp_path / "notes"), "the application starts without the cluster"
+    )
+    until(lambda: "is unavailable for" in agent.log(), "the agent logs the outage")
     server.start()
     await_status(client, "early", Status.UP)
     assert agent.stop() == 7
 
 
-def test_many_services_from_a_file(run: Run, client: Client, tmp_path: Path) -> None:
+def test_runs_several_services_from_a_config_file(run: Run, client: Client, tmp_path: Path) -> None:
     ports = free_ports(2)
     file = tmp_path / "services.yaml"
     service = tmp_path / "service.py"
@@ -446,7 +450,7 @@ services:
     assert notes(tmp_path / "two").keys() >= {"started", "SIGTERM"}
 
 
-def test_one_of_several_programs_ends(run: Run, client: Client, tmp_path: Path) -> None:
+def test_one_exiting_application_stops_the_others(run: Run, client: Client, tmp_path: Path) -> None:
     file = tmp_path / "services.yaml"
     file.write_text(
         """
@@ -462,7 +466,7 @@ services:
     assert "passing SIGTERM on to sh" in agent.log()
 
 
-def test_a_program_that_ends_is_started_again(run: Run, client: Client, tmp_path: Path) -> None:
+def test_exited_application_is_restarted(run: Run, client: Client, tmp_path: Path) -> None:
     once = f"test -e {tmp_path}/ended && exec sleep 60; sleep 1; touch {tmp_path}/ended; exit 9"
     file = tmp_path / "services.yaml"
     file.write_text(
@@ -474,8 +478,8 @@ services:
 """
     )
     agent = run(f"--config={file}")
-    until(lambda: "sh exited with code 9; restarting" in agent.log(), "it has ended")
-    until(lambda: "program: sh was restarted" in agent.log(), "it runs again")
+    until(lambda: "sh exited with code 9; restarting" in agent.log(), "the application exits")
+    until(lambda: "program: sh was restarted" in agent.log(), "the application is restarted")
     await_status(client, "left", Status.UP)
     await_status(client, "right", Status.UP)
     assert agent.stop() == 143
@@ -501,7 +505,9 @@ services:
         (("--service=a", "--port=1", "--namespace=nosuch", "--", "sleep", "60"), 125, "nosuch"),
     ],
 )
-def test_what_cannot_be_is_told(run: Run, flags: tuple[str, ...], code: int, words: str) -> None:
+def test_invalid_arguments_are_reported(
+    run: Run, flags: tuple[str, ...], code: int, words: str
+) -> None:
     agent = run(*flags)
     assert agent.wait() == code
     assert words in agent.log()

@@ -1,4 +1,4 @@
-"""`kvstore agent containers` beside an engine: what runs there is registered, and nothing else."""
+"""`kvstore agent containers` registers exactly the labeled containers that an engine runs."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def agent(
 
 
 def start_agent(directory: Path, cluster: Cluster, engine: FakeEngine) -> ContainersAgent:
-    # Longer than any agent needs to take the place of another one.
+    # The TTL is long enough for one agent to replace another.
     flags = (f"--docker=unix://{engine.socket}", "--address=10.0.0.5", "--ttl=60s")
     return ContainersAgent(directory, cluster.endpoints, *flags)
 
@@ -62,13 +62,13 @@ def statuses(client: Client, service: str) -> list[Status]:
 
 
 def history(client: Client, service: str) -> list[tuple[str, str]]:
-    """What happened, and why, the oldest first."""
+    """Returns the service's events and their reasons, oldest first."""
     told = client.registry.history(service).events
     return [(each.event.event, each.event.reason.text) for each in told]
 
 
 @pytest.mark.usefixtures("agent")
-def test_from_start_to_end(engine: FakeEngine, client: Client) -> None:
+def test_container_lifecycle(engine: FakeEngine, client: Client) -> None:
     labels = {"kvstore.service": "pay", "kvstore.tags": "blue"}
     ids = [
         engine.run(f"shop-pay-{number}", labels, published={"80/tcp": f"0.0.0.0:{8080 + number}"})
@@ -80,27 +80,30 @@ def test_from_start_to_end(engine: FakeEngine, client: Client) -> None:
     assert (one.target, one.tags, one.status) == ("10.0.0.5:8081", ("blue",), Status.UP)
     assert one.metadata == {"container": "shop-pay-1"}
 
-    engine.tell(ids[0], "kill", signal="1")  # SIGHUP: it reads its settings again
+    engine.tell(ids[0], "kill", signal="1")  # SIGHUP only reloads the configuration
     engine.tell(ids[0], "kill", signal="15")
-    until(lambda: Status.DRAINING in statuses(client, "pay"), "the first drains")
+    until(lambda: Status.DRAINING in statuses(client, "pay"), "the first replica is draining")
     engine.die(ids[0], 143)
-    until(lambda: statuses(client, "pay") == [Status.UP], "the first is gone")
+    until(lambda: statuses(client, "pay") == [Status.UP], "the first replica is deregistered")
     events = [each for each in history(client, "pay") if each[0] != "registered"]
     assert events == [
         ("drained", "container received its stop signal SIGTERM"),
         ("deregistered", "container shop-pay-1 exited with code 143"),
     ]
-    # The same container again has the same id, and nothing is left of its end.
+    # A restarted container keeps its ID and has no state left from its exit.
     engine.containers[ids[0]]["State"]["StartedAt"] = "2020-03-01T13:00:00Z"
     engine.change(ids[0], lambda state: state.update(Running=True), "start")
-    until(lambda: statuses(client, "pay") == [Status.UP, Status.UP], "the first is back")
+    until(
+        lambda: statuses(client, "pay") == [Status.UP, Status.UP],
+        "the first replica is registered again",
+    )
     assert one.id in {each.id for each in found(client, "pay")}
     names = [service.name.service for service in client.registry.list_services()]
     assert names == ["pay"]
 
 
 @pytest.mark.usefixtures("agent")
-def test_health_as_the_engine_tells_it(engine: FakeEngine, client: Client) -> None:
+def test_status_reflects_container_health(engine: FakeEngine, client: Client) -> None:
     id_ = engine.run("db", {"kvstore.service": "db"}, exposed=["5432/tcp"], health="starting")
     until(lambda: statuses(client, "db") == [Status.STARTING], "it starts")
     for word, status in (
@@ -115,45 +118,51 @@ def test_health_as_the_engine_tells_it(engine: FakeEngine, client: Client) -> No
         )
         until(lambda status=status: statuses(client, "db") == [status], word)
     engine.change(id_, lambda state: state.update(Paused=True), "pause")
-    until(lambda: statuses(client, "db") == [Status.DOWN], "it is paused")
+    until(lambda: statuses(client, "db") == [Status.DOWN], "the paused container is DOWN")
     assert found(client, "db")[0].check_results[0].output == "paused"
 
 
-def test_wrong_labels_are_told_once(
+def test_invalid_labels_are_logged_once(
     engine: FakeEngine, client: Client, agent: ContainersAgent
 ) -> None:
     id_ = engine.run("odd", {"kvstore.service": "odd", "kvstore.port": "http"})
     sentence = "container odd: invalid label kvstore.port: invalid port 'http'"
-    until(lambda: sentence in agent.log(), "the sentence")
+    until(lambda: sentence in agent.log(), "the error is logged")
     engine.tell(id_, "rename")
     engine.run("even", {"kvstore.service": "even", "kvstore.port": "80"})
-    until(lambda: found(client, "even"), "the others go on")
+    until(lambda: found(client, "even"), "other containers are still registered")
     assert agent.log().count(sentence) == 1
 
 
-def test_an_engine_that_restarts_and_an_agent_that_is_killed(
+def test_instances_survive_engine_restart_and_agent_kill(
     cluster: Cluster, engine: FakeEngine, client: Client, agent: ContainersAgent
 ) -> None:
-    member = cluster.servers[0].http_port  # something that answers
+    member = cluster.servers[0].http_port  # any responsive HTTP port
     labels = {"kvstore.service": "stays", "kvstore.check.http": "/health"}
     at = {"bridge": "127.0.0.1"}
     stays = engine.run("stays", labels, exposed=[f"{member}/tcp"], networks=at)
     ends = engine.run("ends", {"kvstore.service": "ends", "kvstore.port": "80"})
     until(lambda: statuses(client, "stays") == [Status.UP] and found(client, "ends"), "both")
     engine.stop()
-    until(lambda: "cannot reach the container engine" in agent.log(), "the engine is missed")
+    until(lambda: "cannot reach the container engine" in agent.log(), "the outage is logged")
     engine.containers[ends]["State"]["Running"] = False
     engine.start()
-    until(lambda: not found(client, "ends"), "what ended meanwhile is found out")
+    until(
+        lambda: not found(client, "ends"),
+        "the container that exited during the outage is deregistered",
+    )
     (before,) = found(client, "stays")
 
     agent.process.kill()
     agent.wait()
     successor = start_agent(agent.directory / "successor", cluster, engine)
     try:
-        until(lambda: "registered default/stays" in successor.log(), "it goes on with the instance")
+        until(
+            lambda: "registered default/stays" in successor.log(),
+            "the new agent adopts the instance",
+        )
         (after,) = found(client, "stays")
-        assert after == before, "nobody notices"
+        assert after == before, "the instance is unchanged"
         assert successor.stop() == 0
         assert "leaving" in successor.log()
         assert statuses(client, "stays") == [Status.UP]
@@ -162,7 +171,7 @@ def test_an_engine_that_restarts_and_an_agent_that_is_killed(
         del engine.containers[stays]
 
 
-def test_wrong_command_lines(cluster: Cluster, tmp_path: Path) -> None:
+def test_invalid_arguments_are_rejected(cluster: Cluster, tmp_path: Path) -> None:
     agent = ContainersAgent(tmp_path, cluster.endpoints, "--docker=tcp://h:2375", "--address=h")
     assert agent.wait() == 2
     assert "not a Unix socket such as unix:///var/run/docker.sock" in agent.log()

@@ -1,4 +1,4 @@
-"""Agentless checks of real members: through the API, and after kill -9 of the one that checks."""
+"""Agentless health checks on real members, including failover of the checking member."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 ALL = Selection(health=Health.ALL)
 TTL_S = round(within_s(9))
-"""Longer than it takes until another member goes on with the checks."""
+"""Longer than another member needs to take over the checks."""
 
 
 class Service(http.server.ThreadingHTTPServer):
-    """Answers with `status`; notes when it was asked."""
+    """Responds with `status` and records the time of each request."""
 
     status = 200
 
@@ -44,7 +44,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *_: object) -> None:
-        """Not in the tests' output."""
+        """Suppresses the request log."""
 
 
 @pytest.fixture
@@ -57,14 +57,17 @@ def service() -> Iterator[Service]:
         thread.join()
 
 
-def test_the_member_that_checks_dies(
+def test_checks_fail_over_when_the_checking_member_dies(
     tmp_path: Path, service: Service, capsys: pytest.CaptureFixture[str]
 ) -> None:
     extra = ("--enable-agentless-checks",)
     with make_cluster(tmp_path, size=3, extra=extra) as cluster:
         client = Client(cluster.endpoints)
         with client:
-            until(lambda: len(client.get_prefix(CHECKERS_PREFIX).kvs) == 3, "all members take part")
+            until(
+                lambda: len(client.get_prefix(CHECKERS_PREFIX).kvs) == 3,
+                "all members are registered as checkers",
+            )
             keys = client.get_prefix(CHECKERS_PREFIX).kvs
             members = {checker_of_key(each.key): each.value.decode() for each in keys}
             wanted = Instance(
@@ -76,18 +79,20 @@ def test_the_member_that_checks_dies(
                 checks=(Check(HttpCheck("/"), interval_s=1.0, unhealthy_after=2),),
             )
             client.registry.register_instance(wanted)
-            until(lambda: len(service.asked) >= 2, "it is checked")
+            until(lambda: len(service.asked) >= 2, "the instance is being checked")
             name = InstanceName("default", "legacy", "legacy-1")
             owner = members[responsible(name, members)]
             (victim,) = [each for each in cluster.servers if each.name == owner]
             victim.kill()
             killed = time.monotonic()
             until(
-                lambda: service.asked[-1] > killed + 1.5, "another member goes on", timeout_s=30.0
+                lambda: service.asked[-1] > killed + 1.5,
+                "another member takes over",
+                timeout_s=30.0,
             )
             first = next(at for at in service.asked if at > killed + 0.1)
             with capsys.disabled():
-                print(f"\n  killed the member that checked: {first - killed:.1f} s until the next")
+                print(f"\n  killed the checking member: next check after {first - killed:.1f} s")
             (instance,) = client.registry.get_instances("legacy", selection=ALL)
             assert instance.status is Status.UP
             history = client.registry.history("legacy", id="legacy-1")
@@ -102,13 +107,13 @@ def test_the_member_that_checks_dies(
                     ]
                     == ["http: HTTP 500 Internal Server Error"]
                 ),
-                "what the other member finds is written down",
+                "the new checker's result is stored",
             )
             (instance,) = client.registry.get_instances("legacy", selection=ALL)
             assert instance.checks[0].probe == HttpCheck("/", "GET")
 
 
-def test_a_cluster_that_runs_no_checks_refuses_them(tmp_path: Path) -> None:
+def test_checks_are_rejected_unless_agentless_checks_are_enabled(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
         wanted = Instance(service="a", address="h", ports={"x": 1}, checks=(Check(HttpCheck("/")),))
         with pytest.raises(KvError, match="--enable-agentless-checks"):
@@ -116,7 +121,7 @@ def test_a_cluster_that_runs_no_checks_refuses_them(tmp_path: Path) -> None:
         assert not client.registry.get_instances("a", selection=ALL).instances
 
 
-def test_only_the_networks_that_were_named_are_checked(tmp_path: Path, service: Service) -> None:
+def test_checks_only_reach_allowed_networks(tmp_path: Path, service: Service) -> None:
     extra = ("--enable-agentless-checks", "--check-allow-cidr=10.0.0.0/8")
     with make_cluster(tmp_path, extra=extra) as cluster, Client(cluster.endpoints) as client:
         wanted = Instance(
@@ -132,5 +137,5 @@ def test_only_the_networks_that_were_named_are_checked(tmp_path: Path, service: 
             outside = "is outside the networks that checks may reach"
             return instance.status is Status.DOWN and outside in instance.reason.text
 
-        until(found, "the refusal is written down")
+        until(found, "the denial is recorded")
         assert not service.asked

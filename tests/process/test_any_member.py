@@ -1,4 +1,4 @@
-"""Any member serves any request: the API's own suite against each member of a real cluster."""
+"""Runs the API's semantic test suite against the leader and a follower of a real cluster."""
 
 from __future__ import annotations
 

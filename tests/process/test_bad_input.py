@@ -1,4 +1,4 @@
-"""Bad input of every kind: etcd's code and message where it has one, and the server lives on."""
+"""Invalid input returns etcd's error codes and messages and never crashes the server."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 BYSTANDER_P99_S = within_s(0.5)
 SILENCE_S = within_s(5)
-"""On two busy cores; alone it is a few milliseconds."""
+"""Allows for two busy cores. On an idle host it takes a few milliseconds."""
 MEMORY_MIB = 150
-"""How much memory an attack may leave occupied."""
+"""Maximum memory growth that may remain after abusive traffic."""
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """One server that all tests of this module treat badly."""
+    """One server shared by all tests of this module."""
     directory = tmp_path_factory.mktemp("bad")
-    # Passwords are made up by the dozen.
+    # The fuzzed requests hash dozens of passwords.
     with make_cluster(directory, extra=("--bcrypt-cost=4",)) as cluster:
         yield cluster.servers[0]
         log = cluster.servers[0].log()
@@ -56,7 +56,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def rpc(server: Server) -> Iterator[Rpc]:
-    """A caller; afterwards the server must be the same process, and serve."""
+    """Yields a client, then asserts that the same server process is still serving."""
     assert server.process is not None
     before = server.process.pid
     with Rpc(server.endpoint) as caller:
@@ -75,7 +75,7 @@ def refused(error: EtcdError, call: Any, *arguments: Any, **fields: Any) -> None
     assert got == (int(error.code), error.message)
 
 
-# What etcd refuses, and how
+# Requests that etcd rejects
 
 
 def test_invalid_requests_return_etcd_errors(rpc: Rpc) -> None:
@@ -98,7 +98,7 @@ def test_invalid_requests_return_etcd_errors(rpc: Rpc) -> None:
     refused(errors.INVALID_SORT_OPTION, client.range, b"k", sort_target=-1)
 
 
-def test_refusals_of_revisions(rpc: Rpc) -> None:
+def test_invalid_revisions_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     first = client.put(b"rev", b"1").header.revision
     now = client.put(b"rev", b"2").header.revision
@@ -123,7 +123,7 @@ def test_invalid_transactions_return_etcd_errors(rpc: Rpc) -> None:
     refused(errors.TOO_MANY_OPS, client.txn, failure=puts)
     refused(errors.TOO_MANY_OPS, client.txn, compare=[rpc_pb2.Compare(key=b"k")] * 129)
     client.txn(success=puts[:128])
-    # A nested transaction has what its parent left of the 128.
+    # A nested transaction gets the remainder of its parent's 128 operations.
     nested = op_txn(success=puts[100:128])
     client.txn(success=[*puts[:99], nested])
     refused(errors.TOO_MANY_OPS, client.txn, success=[*puts[:100], nested])
@@ -135,7 +135,7 @@ def test_invalid_transactions_return_etcd_errors(rpc: Rpc) -> None:
     client.txn(success=[op_txn([], [op_put(b"a")], [op_put(b"a")])])
 
 
-def test_refusals_of_membership_and_maintenance(rpc: Rpc) -> None:
+def test_invalid_membership_and_maintenance_requests_return_etcd_errors(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     refused(errors.MEMBER_NOT_FOUND, client.cluster, "MemberRemove", ID=7)
     refused(errors.MEMBER_NOT_FOUND, client.cluster, "MemberPromote", ID=7)
@@ -145,7 +145,7 @@ def test_refusals_of_membership_and_maintenance(rpc: Rpc) -> None:
     refused(errors.BAD_LEADER_TRANSFEREE, client.maintenance, "MoveLeader", targetID=7)
 
 
-def test_request_sizes_up_to_the_limit_and_over(rpc: Rpc) -> None:
+def test_request_size_limit(rpc: Rpc) -> None:
     client = Client(rpc.channel)
     client.put(b"big", bytes(1_572_864 - 200))
     refused(errors.REQUEST_TOO_LARGE, client.put, b"big", bytes(1_572_864))
@@ -159,10 +159,10 @@ def test_request_sizes_up_to_the_limit_and_over(rpc: Rpc) -> None:
 
 
 def nested_txn(levels: int) -> bytes:
-    """A TxnRequest with this many TxnRequests inside each other, and a range in the innermost."""
+    """Returns a TxnRequest nested `levels` deep, with a range in the innermost one."""
     innermost = op_range(b"deep").SerializeToString()
     size, heads = len(innermost), []
-    # From inside to outside: each is a `success` of a transaction, which is an operation itself.
+    # Build from the inside out: each level is an operation in the `success` list of the next.
     for number in (*(2, 4) * levels, 2):
         head = bytes((number << 3 | 2,)) + varint(size)
         heads.append(head)
@@ -171,7 +171,7 @@ def nested_txn(levels: int) -> bytes:
 
 
 def varint(number: int) -> bytes:
-    """As protobuf writes lengths."""
+    """Encodes a protobuf varint."""
     low = bytearray()
     while number > 127:
         low.append(number & 127 | 128)
@@ -180,7 +180,7 @@ def varint(number: int) -> bytes:
 
 
 def test_transactions_nested_too_deeply(rpc: Rpc) -> None:
-    """More than 128 levels exceed the budget; protobuf itself gives up before, from 100 on."""
+    """More than 128 levels exceed the operation limit; protobuf's own limit is 100 messages."""
     txn = rpc.channel.unary_unary("/etcdserverpb.KV/Txn")
     rpc.put("deep", "well")
     for levels in (1, 10, 40, 46, 47, 48, 49, 50, 51, 127, 128, 1000, 100_000):
@@ -194,10 +194,10 @@ def test_transactions_nested_too_deeply(rpc: Rpc) -> None:
             assert "internal error" not in (error.details() or "")
 
 
-def test_a_transaction_of_many_small_operations_harms_nobody(server: Server, rpc: Rpc) -> None:
-    """The limit of 128 is per level: nested ones reach tens of thousands within 1.5 MiB.
+def test_huge_nested_transaction_does_not_fail_other_clients(server: Server, rpc: Rpc) -> None:
+    """The limit of 128 is per level, so nesting allows tens of thousands of operations in 1.5 MiB.
 
-    Those take seconds, and beside other tests more than a request may.
+    They take seconds, which on a busy host can exceed the request timeout.
     """
     client = Client(rpc.channel)
     side = 42 if os.environ.get(QUIET) else 24
@@ -210,18 +210,18 @@ def test_a_transaction_of_many_small_operations_harms_nobody(server: Server, rpc
         client.txn(success=outer)
         took = time.monotonic() - began
         time.sleep(1)
-    print(f"{len(leaves)} puts in {took:.2f} s; slowest put beside it {max(bystander.puts):.2f} s")
-    # Writes wait for the one before them; they must not fail.
+    print(f"{len(leaves)} puts in {took:.2f} s; slowest concurrent put {max(bystander.puts):.2f} s")
+    # Concurrent writes are delayed, but must not fail.
     assert not bystander.failures
     assert max(bystander.puts) < within_s(4)
     assert client.range(b"0", b":", count_only=True).count == len(leaves)
 
 
-# Bytes that are no message
+# Malformed messages
 
 
 def unary_methods() -> list[tuple[str, Any]]:
-    """(path, request class) of every unary method that the wire schema has."""
+    """Returns (path, request class) for every unary method in the schema."""
     found = []
     for module in (rpc_pb2, v3lock_pb2, v3election_pb2):
         for service in module.DESCRIPTOR.services_by_name.values():
@@ -232,14 +232,14 @@ def unary_methods() -> list[tuple[str, Any]]:
     return found
 
 
-def test_garbage_as_message_of_every_unary_method(rpc: Rpc) -> None:
+def test_malformed_messages_to_every_unary_method(rpc: Rpc) -> None:
     methods = unary_methods()
     assert len(methods) > 40, methods
     chance = random.Random(7)
     refusals = 0
     for path, _ in methods:
         call = rpc.channel.unary_unary(path)
-        # Field 1 of wire type 7 does not exist; a length beyond the end; an endless varint.
+        # An invalid wire type (7), a length past the end, and an unterminated varint.
         for data in (b"\x0f", b"\x0a\xff\x01x", b"\x08" + b"\xff" * 11):
             with pytest.raises(grpc.RpcError) as raised:
                 call(data, timeout=SILENCE_S)
@@ -254,7 +254,7 @@ def test_garbage_as_message_of_every_unary_method(rpc: Rpc) -> None:
 
 
 def tried(call: Any, path: str, data: bytes) -> bool:
-    """Sends it; whether it was refused. A crash of the handler or silence fails the test."""
+    """Sends the data and returns whether it was rejected. Fails on a handler crash or timeout."""
     try:
         call(data, timeout=SILENCE_S)
     except grpc.RpcError as error:
@@ -265,12 +265,12 @@ def tried(call: Any, path: str, data: bytes) -> bool:
     return False
 
 
-WAIT_FOREVER = ("Lock", "Campaign")  # they wait for others by design, so for their own names only
+WAIT_FOREVER = ("Lock", "Campaign")  # these block by design
 CHANGES_CLUSTER = ("MemberAdd", "AuthEnable", "Downgrade")
 
 
 def test_messages_with_random_fields(rpc: Rpc) -> None:
-    """Well-formed messages with absurd contents, and the same with some bits turned."""
+    """Sends well-formed messages with extreme values, with and without a flipped bit."""
     chance = random.Random(11)
     for path, kind in unary_methods():
         if kind is None or path.endswith((*WAIT_FOREVER, *CHANGES_CLUSTER)):
@@ -325,7 +325,7 @@ def absurd(message: Any, chance: random.Random, depth: int = 0) -> Any:
     return message
 
 
-def test_garbage_on_the_streams(rpc: Rpc) -> None:
+def test_malformed_messages_on_streams(rpc: Rpc) -> None:
     for path in ("/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"):
         call = rpc.channel.stream_stream(path)
         for data in (b"\x0f", garbage(9, 100)):
@@ -346,7 +346,7 @@ def test_unknown_methods_are_unimplemented(rpc: Rpc) -> None:
             assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED, (path, raised.value)
 
 
-def test_absurd_metadata(rpc: Rpc) -> None:
+def test_unusual_metadata_is_tolerated(rpc: Rpc) -> None:
     put = rpc.channel.unary_unary("/etcdserverpb.KV/Put")
     request = rpc_pb2.PutRequest(key=b"meta").SerializeToString()
     for metadata in (
@@ -360,11 +360,11 @@ def test_absurd_metadata(rpc: Rpc) -> None:
         put(request, metadata=metadata, timeout=SILENCE_S)
 
 
-# Bytes that are no protocol
+# Protocol violations
 
 
 def endure(server: Server, port: int) -> None:
-    """Throws everything at a port while a bystander works; the connections stay open meanwhile."""
+    """Sends all invalid openings to a port, keeps the connections open, and checks a bystander."""
     memory, files = rss_mib(server), open_files(server)
     held = []
     with Bystander(server.endpoint) as bystander:
@@ -379,7 +379,7 @@ def endure(server: Server, port: int) -> None:
         if sock is not None:
             sock.close()
     assert rss_mib(server) < memory + MEMORY_MIB
-    until(lambda: open_files(server) <= files + 5, "connections that their clients left are closed")
+    until(lambda: open_files(server) <= files + 5, "abandoned connections are closed")
 
 
 def test_garbage_on_the_client_port(server: Server, rpc: Rpc) -> None:
@@ -409,8 +409,8 @@ def test_a_thousand_half_open_connections(server: Server, rpc: Rpc) -> None:
                 sock.close()
 
 
-def test_rapid_resets_harm_nobody(server: Server, rpc: Rpc) -> None:
-    """Streams opened and reset by the thousand (CVE-2023-44487)."""
+def test_rapid_resets_do_not_affect_other_clients(server: Server, rpc: Rpc) -> None:
+    """Opens and resets thousands of streams (CVE-2023-44487)."""
     # Indexed :method POST and :scheme http; :path and content-type as literals, not indexed.
     path = b"/etcdserverpb.KV/Range"
     block = b"\x83\x86" + b"\x04" + bytes((len(path),)) + path + b"\x01\x01x"
@@ -430,7 +430,9 @@ def test_rapid_resets_harm_nobody(server: Server, rpc: Rpc) -> None:
 
 
 @pytest.mark.parametrize("size_mib", [2.1, 100])
-def test_oversized_messages_harm_nobody_else(server: Server, rpc: Rpc, size_mib: float) -> None:
+def test_oversized_messages_do_not_affect_other_clients(
+    server: Server, rpc: Rpc, size_mib: float
+) -> None:
     body = bytes(int(size_mib * 1024**2))
     memory = rss_mib(server)
     options = [("grpc.max_send_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
@@ -444,7 +446,7 @@ def test_oversized_messages_harm_nobody_else(server: Server, rpc: Rpc, size_mib:
                 channel.unary_unary("/etcdserverpb.KV/Put")(body, timeout=SILENCE_S)
             assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED, raised.value
         print(f"{size_mib} MiB three times: {time.monotonic() - began:.2f} s")
-        # And on a stream.
+        # The same on a stream.
         watch = channel.stream_stream("/etcdserverpb.Watch/Watch")
         with pytest.raises(grpc.RpcError) as raised:
             list(watch(iter([body]), timeout=SILENCE_S))
@@ -459,8 +461,8 @@ def test_oversized_messages_harm_nobody_else(server: Server, rpc: Rpc, size_mib:
     assert rss_mib(server) < memory + MEMORY_MIB
 
 
-def test_a_message_that_never_ends_arriving(server: Server, rpc: Rpc) -> None:
-    """Clients that announce large messages and stall hold nothing that others need."""
+def test_stalled_messages_do_not_affect_other_clients(server: Server, rpc: Rpc) -> None:
+    """Clients that announce large messages and then stall must not hold shared resources."""
     path = b"/etcdserverpb.KV/Put"
     block = b"\x83\x86" + b"\x04" + bytes((len(path),)) + path + b"\x01\x01x"
     block += b"\x0f\x10\x10application/grpc"
@@ -476,8 +478,7 @@ def test_a_message_that_never_ends_arriving(server: Server, rpc: Rpc) -> None:
             sock.close()
 
 
-def test_every_member_refuses_in_the_same_words(tmp_path: Path) -> None:
-    """A cluster's member that does not lead refuses as the leader does."""
+def test_every_member_returns_the_same_errors(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
         for server in cluster.servers:
             with Rpc(server.endpoint) as rpc:

@@ -1,4 +1,4 @@
-"""The benchmarks' loops against a real member: whatever it answers, it is accounted for."""
+"""Runs the benchmark loads against real members and checks that every response is counted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_every_load_on_one_member(tmp_path: Path) -> None:
             assert run.value > 0, load
 
 
-def test_a_follower_answers_and_large_values_are_counted(tmp_path: Path) -> None:
+def test_follower_reads_and_large_values(tmp_path: Path) -> None:
     rows = [Row("range-follower", inflight=16), Row("put", inflight=16, value_bytes=16 * 1024)]
     with Side.running(Kind("three", KVSTORE), tmp_path, 3) as side:
         for row in rows:
@@ -38,7 +38,7 @@ def test_a_follower_answers_and_large_values_are_counted(tmp_path: Path) -> None
                 assert run_load(side, row, TIMING, seed=1).void == [], row.name
 
 
-def test_a_user_measures_by_tls(tmp_path: Path) -> None:
+def test_loads_with_tls_and_authentication(tmp_path: Path) -> None:
     protection = Protection(tmp_path / "authority", tls=True, users=True)
     with Side.running(Kind("safe", KVSTORE), tmp_path, 1, protection=protection) as side:
         for row in (Row("put", 1, 16, 16 * 1024), Row("range-1000", 1, 4)):
@@ -46,7 +46,7 @@ def test_a_user_measures_by_tls(tmp_path: Path) -> None:
                 assert run_load(side, row, TIMING, seed=1).void == [], row.name
 
 
-def test_a_store_beside_itself(tmp_path: Path) -> None:
+def test_special_loads(tmp_path: Path) -> None:
     timing = Timing(seconds=0.3, warmup_s=0.1, lease_ttl_s=2)
     with Side.running(Kind("kvstore", KVSTORE), tmp_path, 1) as side:
         for load in ("put-keys", "snapshot-p99", "leases"):
@@ -55,22 +55,22 @@ def test_a_store_beside_itself(tmp_path: Path) -> None:
             assert run.void == [], load
             assert run.value == 0 if load == "leases" else run.value > 0
     assert run.outcome is not None
-    # Each is renewed thrice in its TTL, for a tenth longer.
+    # Each lease is renewed three times per TTL, for 1.1 TTLs.
     assert run.outcome.count == pytest.approx(3.3 * 2000, rel=0.05)
 
 
-def test_upkeep_of_one_member(tmp_path: Path) -> None:
+def test_maintenance_benchmarks_on_one_member(tmp_path: Path) -> None:
     sizes = Sizes(data_mb=1, value_bytes=100, rate=50, patience_s=60, keys=2000, updates=3)
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
         before = side.revision()
         assert compaction(side, sizes)["p99 ms of puts during"] > 0
-        assert side.revision() - before > 2000 * 7 // 100, "the keys were not put again"
+        assert side.revision() - before > 2000 * 7 // 100, "the keys were not rewritten"
         assert 0 < page(side, sizes)["CPU ms, median"] < 1000
         assert backup(side, sizes)["MB"] > 0.2
         assert side.count() == 2000
 
 
-def test_costs_at_two_sizes(tmp_path: Path) -> None:
+def test_growth_benchmark_at_two_sizes(tmp_path: Path) -> None:
     sizes = Sizes(data_mb=1, value_bytes=100, rate=50, patience_s=60, keys=3000)
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
         found = growth(side, sizes)
@@ -80,8 +80,8 @@ def test_costs_at_two_sizes(tmp_path: Path) -> None:
         assert side.count() == 3000
 
 
-def test_a_write_from_elsewhere_voids_the_run(tmp_path: Path) -> None:
-    """The revision tells: here it is the loading of the keys, asked to happen once more."""
+def test_unexpected_revision_count_voids_the_run(tmp_path: Path) -> None:
+    """The benchmark detects unexpected writes from the change in the revision."""
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.turn():
         run = run_load(side, Row("txn", nodes=1, inflight=1, keys=100), TIMING, seed=1)
         assert run.void == []
@@ -89,7 +89,7 @@ def test_a_write_from_elsewhere_voids_the_run(tmp_path: Path) -> None:
         side.loaded = (0, 0)
         side.fill(100, 100)
         assert side.revision() == before + 1
-        # No key exists where the transactions look: each reads instead, and makes no revision.
+        # The compared keys do not exist, so each transaction reads and creates no revision.
         side.loaded = (1000, 100)
         empty = run_load(side, Row("txn", nodes=1, inflight=1, keys=1000), TIMING, seed=1)
     assert any("the revision advanced by" in why for why in empty.void)

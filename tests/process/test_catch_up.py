@@ -1,4 +1,4 @@
-"""Members that come back late, come new, or leave: by snapshot, as learner, under load."""
+"""Members that rejoin, join or leave: by snapshot, as a learner and under load."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + MISSED // 500)]
 
 
 async def put_surely(put: Any, request: bytes) -> None:
-    """Again when it failed: a busy machine may lose its leader for a moment."""
+    """Retries on UNAVAILABLE, because a busy host can briefly lose its leader."""
     for _ in range(10):
         try:
             await put(request, timeout=10)
@@ -35,11 +35,11 @@ async def put_surely(put: Any, request: bytes) -> None:
         except grpc.RpcError as error:
             if error.code() is not grpc.StatusCode.UNAVAILABLE:
                 raise
-    raise AssertionError("no leader takes writes")
+    raise AssertionError("no leader accepts writes")
 
 
 async def put_many(endpoint: str, count: int, *, in_flight: int = 128) -> None:
-    """`count` puts of distinct keys, `in_flight` at a time."""
+    """Puts `count` distinct keys, `in_flight` at a time."""
     async with grpc.aio.insecure_channel(endpoint) as channel:
         put = channel.unary_unary("/etcdserverpb.KV/Put")
         numbers = iter(range(count))
@@ -104,8 +104,8 @@ def test_a_learner_joins_is_promoted_and_an_old_member_leaves_under_load(tmp_pat
     assert_nothing_lost(cluster, writers)
 
 
-def test_a_learner_that_may_serves_everything(tmp_path: Path) -> None:
-    """Reads, watches, leases, locks and services, whoever is asked."""
+def test_learner_serves_all_requests_when_enabled(tmp_path: Path) -> None:
+    """Covers reads, watches, leases, locks and services."""
     with make_cluster(tmp_path, size=1) as cluster:
         learner = add_learner(cluster, "--learner-serves-clients")
         with Client(learner.endpoint) as client, client.watch("k") as watch:
@@ -123,8 +123,8 @@ def test_a_learner_that_may_serves_everything(tmp_path: Path) -> None:
             assert answer.read() == b"ok\n"
 
 
-def test_a_learner_says_that_it_is_ready_when_it_has_everything(tmp_path: Path) -> None:
-    """But a load balancer is told, as by etcd, that it serves no clients."""
+def test_learner_logs_ready_after_catching_up(tmp_path: Path) -> None:
+    """As in etcd, /readyz still reports to load balancers that it serves no clients."""
     with make_cluster(tmp_path, size=1) as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
             for number in range(300):
@@ -153,6 +153,8 @@ def assert_nothing_lost(cluster: Cluster, writers: Writers) -> None:
             with Rpc(server.endpoint, timeout_s=20) as rpc:
                 found = {kv.key.decode(): kv.value.decode() for kv in rpc.range("w", "x").kvs}
             lost = {k for k, v in writers.acked.items() if found.get(k) != v}
-            assert not lost, f"{len(lost)} of {len(writers.acked)} are gone on {server.name}"
+            assert not lost, (
+                f"{len(lost)} of {len(writers.acked)} writes are missing on {server.name}"
+            )
     finally:
         cluster.close()

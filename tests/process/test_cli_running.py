@@ -75,7 +75,7 @@ def test_an_interrupted_leader_resigns_and_the_next_one_leads(where: str) -> Non
     assert run(where, "get", "leader/", "--prefix") == ""
 
 
-def test_one_who_waits_for_a_lock_and_is_interrupted_leaves_the_queue(where: str) -> None:
+def test_interrupted_lock_waiter_leaves_the_queue(where: str) -> None:
     holder = begin(where, "lock", "jobs")
     assert holder.stdout is not None
     assert holder.stdout.readline().startswith("jobs/")
@@ -87,7 +87,7 @@ def test_one_who_waits_for_a_lock_and_is_interrupted_leaves_the_queue(where: str
     assert interrupted(holder) == (0, "", "")
 
 
-def test_a_command_under_a_lock_knows_it_and_its_exit_code_counts(where: str) -> None:
+def test_command_under_lock_gets_lock_variables_and_sets_the_exit_code(where: str) -> None:
     script = 'test -n "$ETCD_LOCK_REV" && echo "${KVSTORE_LOCK_KEY%%/*}"; exit 7'
     assert run(where, "lock", "work", "--", "sh", "-c", script, code=7) == "work\n"
     assert run(where, "get", "work/", "--prefix") == ""
@@ -104,7 +104,7 @@ def test_signals_reach_the_command_under_a_lock(where: str, number: int, code: i
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        start_new_session=True,  # no terminal, which would send Ctrl-C to both
+        start_new_session=True,  # no terminal, which would send Ctrl-C to both processes
     )
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
@@ -114,7 +114,7 @@ def test_signals_reach_the_command_under_a_lock(where: str, number: int, code: i
     assert run(where, "get", "trapped/", "--prefix") == ""
 
 
-def test_a_lost_lock_is_said_and_ends_the_command(where: str) -> None:
+def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
     process = begin(where, "lock", "--ttl=2", "fleeting", "--", "bash", "-c", TRAPPED)
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
@@ -127,7 +127,9 @@ def test_a_lost_lock_is_said_and_ends_the_command(where: str) -> None:
     )
 
 
-def test_a_watch_dies_quietly_and_shows_events_at_once(cluster: Cluster, where: str) -> None:
+def test_watch_prints_events_immediately_and_exits_quietly_on_sigint(
+    cluster: Cluster, where: str
+) -> None:
     http = cluster.servers[0].http
     before = watchers(http)
     watch = begin(where, "watch", "seen", "--", "sh", "-c", "echo $KVSTORE_WATCH_VALUE")
@@ -138,7 +140,7 @@ def test_a_watch_dies_quietly_and_shows_events_at_once(cluster: Cluster, where: 
     assert interrupted(watch) == (-signal.SIGINT, "", "")
 
 
-def test_a_reader_that_goes_away_ends_the_command_without_a_word(where: str) -> None:
+def test_closed_stdout_exits_quietly(where: str) -> None:
     for number in range(3):
         run(where, "put", f"many{number}", "x" * 100_000)
     process = begin(where, "get", "many", "--prefix")
@@ -149,7 +151,7 @@ def test_a_reader_that_goes_away_ends_the_command_without_a_word(where: str) -> 
     assert process.wait(timeout=within_s(15)) == 141
 
 
-def test_a_mirror_copies_and_follows(where: str, tmp_path: Path) -> None:
+def test_mirror_copies_existing_keys_and_later_changes(where: str, tmp_path: Path) -> None:
     run(where, "put", "app/old", "1")
     with make_cluster(tmp_path) as other:
         there = f"--endpoints={other.endpoints}"
@@ -165,7 +167,7 @@ def test_a_mirror_copies_and_follows(where: str, tmp_path: Path) -> None:
         assert (code, err) == (5, "")
 
 
-def test_leased_keys_end_over_there_unless_the_mirror_keeps_them(
+def test_mirrored_leased_keys_expire_without_the_mirror(
     where: str, cluster: Cluster, tmp_path: Path
 ) -> None:
     with (
@@ -183,7 +185,7 @@ def test_leased_keys_end_over_there_unless_the_mirror_keeps_them(
         time.sleep(5)
         copied = there.get_prefix("leased/").kvs
         assert [bool(kv.lease) for kv in copied] == [True, True, False]
-        # A lease that is lost over there, as after a pause, takes nothing along for good.
+        # If the destination's lease is lost, as after a pause, its keys are copied again.
         there.lease_revoke(copied[0].lease)
         until(lambda: len(there.get_prefix("leased/").kvs) == 3)
         here.delete("leased/b")
@@ -192,7 +194,7 @@ def test_leased_keys_end_over_there_unless_the_mirror_keeps_them(
         until(lambda: [kv.key for kv in there.get_prefix("leased/")] == [b"leased/permanent"])
 
 
-def test_a_mirror_without_leased_keys_leaves_them_to_their_owners(
+def test_mirror_without_leased_keys_skips_them(
     where: str, cluster: Cluster, tmp_path: Path
 ) -> None:
     with (
@@ -219,8 +221,8 @@ def test_a_mirror_without_leased_keys_leaves_them_to_their_owners(
         assert interrupted(mirror)[0] == 5
 
 
-def test_perf_judges_and_cleans_up(where: str) -> None:
-    """What it finds is the machine's: the words and the exit code have to follow the figures."""
+def test_check_perf_reports_a_verdict_and_cleans_up(where: str) -> None:
+    """The measurements depend on the host, but the verdicts and exit code must match them."""
     command = [*COMMAND, where, "check", "perf", "--duration=2s"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=60)
     found = re.findall(r"^(PASS: )?.* ([\d.]+)(?:s| writes/s)$", done.stdout, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""`snapshot save`, `status` and `restore`: the new cluster goes on from the backup."""
+"""`snapshot save`, `status` and `restore`, and clusters that start from a backup."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def restored(directory: Path, backup: Path, size: int, *more: str) -> Cluster:
-    """Servers whose data directories were made from the backup."""
+    """Returns a cluster whose data directories were restored from the backup."""
     ports = free_ports(3 * size)
     names = [f"new{i}" for i in range(size)]
     urls = [f"http://127.0.0.1:{ports[3 * i + 1]}" for i in range(size)]
@@ -61,14 +61,14 @@ def restored(directory: Path, backup: Path, size: int, *more: str) -> Cluster:
 
 
 def hash_of(server: Server) -> int:
-    """Of all that the cluster has."""
+    """Returns the member's HashKV at the cluster's latest revision."""
     with Client(server.endpoint) as client:
-        client.get("any")  # linearizable: the member has caught up
+        client.get("any")  # a linearizable read waits for the member to catch up
         return client.hash_kv().hash
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_cluster_made_from_a_backup_has_its_keys_and_goes_on(
+def test_restored_cluster_has_the_keys_and_accepts_writes(
     backup: Path, tmp_path: Path, size: int
 ) -> None:
     with restored(tmp_path, backup, size) as cluster:
@@ -89,9 +89,7 @@ def test_a_cluster_made_from_a_backup_has_its_keys_and_goes_on(
         assert kvstore(where, "get", "after", "--print-value-only") == "1\n"
 
 
-def test_who_saw_later_revisions_than_the_backup_is_told_that_they_are_gone(
-    backup: Path, tmp_path: Path
-) -> None:
+def test_watches_before_a_bumped_revision_are_compacted(backup: Path, tmp_path: Path) -> None:
     bump = ("--bump-revision=1000", "--mark-compacted")
     with (
         restored(tmp_path, backup, 3, *bump) as cluster,
@@ -113,19 +111,19 @@ def test_who_saw_later_revisions_than_the_backup_is_told_that_they_are_gone(
 
 
 @pytest.mark.parametrize("given", ["--bump-revision=5", "--mark-compacted"])
-def test_a_bump_and_its_compaction_need_each_other(given: str, backup: Path) -> None:
+def test_bump_revision_and_mark_compacted_require_each_other(given: str, backup: Path) -> None:
     said = kvstore("snapshot", "restore", str(backup), given, code=128)
     assert "--bump-revision and --mark-compacted must be set together" in said
 
 
-def test_status_tells_what_is_in_a_backup(backup: Path) -> None:
+def test_status_describes_the_backup(backup: Path) -> None:
     _, revision, keys, _ = kvstore("snapshot", "status", str(backup)).split(", ")
     assert (revision, keys) == ("11", "10")
     told = json.loads(kvstore("snapshot", "status", str(backup), "-w", "json"))
     assert told["engine"] == "bbolt"
 
 
-def test_a_damaged_backup_is_refused_and_leaves_nothing(backup: Path, tmp_path: Path) -> None:
+def test_corrupt_backup_is_rejected_and_leaves_no_files(backup: Path, tmp_path: Path) -> None:
     data = bytearray(backup.read_bytes())
     data[len(data) // 2] ^= 1
     damaged = tmp_path / "damaged.db"
@@ -137,7 +135,7 @@ def test_a_damaged_backup_is_refused_and_leaves_nothing(backup: Path, tmp_path: 
     assert not target.exists()
 
 
-def test_a_directory_in_use_is_refused_and_left_alone(backup: Path, tmp_path: Path) -> None:
+def test_nonempty_data_directory_is_rejected_and_unchanged(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "precious").write_text("data")
     said = kvstore("snapshot", "restore", str(backup), f"--data-dir={tmp_path}", code=1)
     assert "exists and is not empty" in said
@@ -149,7 +147,7 @@ def instance(id: str) -> Instance:
 
 
 def restore_in_place(server: Server, backup: Path) -> None:
-    """Under the flags that the member has anyway."""
+    """Restores the backup using the member's existing flags."""
     shutil.rmtree(server.data_dir)
     kvstore(
         "snapshot",
@@ -162,13 +160,13 @@ def restore_in_place(server: Server, backup: Path) -> None:
     )
 
 
-def test_a_machine_that_slept_through_a_restore_is_sent_away_and_told_why(tmp_path: Path) -> None:
+def test_member_that_missed_a_restore_is_rejected_with_instructions(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
         *others, asleep = cluster.servers
         with Client([server.endpoint for server in others]) as client:
             client.put("k", "good")
             client.snapshot(tmp_path / "backup")
-            client.put("k", "by mistake")
+            client.put("k", "accidental write")
             for server in cluster.servers:
                 server.stop()
             for server in others:
@@ -194,8 +192,8 @@ def at(server: Server, *argv: str) -> str:
     return kvstore(f"--endpoints={server.endpoint}", *argv)
 
 
-def test_a_cache_that_lived_through_a_restore_reads_anew(tmp_path: Path) -> None:
-    """Without a bump, too, while the restored cluster is behind what the cache has seen."""
+def test_caches_reload_after_a_restore(tmp_path: Path) -> None:
+    """Also works without a bump, while the restored revision is below the cached one."""
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Client(server.endpoint) as client:
@@ -229,7 +227,7 @@ def test_a_cache_that_lived_through_a_restore_reads_anew(tmp_path: Path) -> None
                 ]
 
 
-def test_a_stale_backup_on_standard_output_is_clean_and_has_a_warning(tmp_path: Path) -> None:
+def test_stale_backup_to_stdout_is_valid_and_warns(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         (server,) = cluster.servers
         at(server, "put", "k", "v")

@@ -1,4 +1,4 @@
-"""The asyncio client against a real server: the same promises, kept by tasks."""
+"""The asyncio client against a real server."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Body = Callable[[AsyncClient], Awaitable[None]]
 
 
 def run(cluster: Cluster, body: Body) -> None:
-    """Run `body` with a client of an empty store; nothing may be left of the client."""
+    """Runs `body` with a client of an empty store and asserts that no client task remains."""
 
     async def main() -> None:
         async with AsyncClient(cluster.endpoints) as client:
@@ -80,7 +80,7 @@ def test_errors(cluster: Cluster) -> None:
     run(cluster, body)
 
 
-def test_closing_fails_calls_under_way(cluster: Cluster) -> None:
+def test_close_fails_in_flight_calls(cluster: Cluster) -> None:
     async def body(client: AsyncClient) -> None:
         other = AsyncClient(cluster.endpoints)
         await other.get("k")
@@ -106,13 +106,13 @@ def test_watch(cluster: Cluster) -> None:
             assert response is not None
             assert response.revision == first
             assert await watch.get(0.05) is None
-            # A read that is canceled loses nothing.
+            # A canceled read loses no events.
             reading = asyncio.create_task(anext(watch))
             await asyncio.sleep(0.01)
             reading.cancel()
             await client.put("w/2", "b")
             assert (await anext(watch)).events[0].kv.value == b"b"
-            # Nor does a loop that is left in the middle of a revision.
+            # Neither does leaving a loop in the middle of a revision.
             await client.txn().then(Put("w/3"), Put("w/4"), Put("w/5")).commit()
             keys = [(await anext(watch.events())).kv.key for _ in range(3)]
             assert keys == [b"w/3", b"w/4", b"w/5"]
@@ -128,7 +128,7 @@ def test_watch(cluster: Cluster) -> None:
     run(cluster, body)
 
 
-def test_watch_has_no_gap_and_no_repeat_when_the_server_is_killed(cluster: Cluster) -> None:
+def test_watch_has_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Cluster) -> None:
     async def body(client: AsyncClient) -> None:
         server = cluster.servers[0]
         watch = await client.watch("n")
@@ -225,7 +225,7 @@ def test_lock(cluster: Cluster) -> None:
         async with client.lock("l", ttl=5) as lock:
             with pytest.raises(LockTimeoutError):
                 await client.lock("l", ttl=5).acquire(0.1)
-            # Who stops waiting leaves the queue.
+            # A canceled waiter leaves the queue.
             now = (await client.get_prefix("l/")).header.revision
             waiting = asyncio.create_task(client.lock("l", ttl=5).acquire())
             async with client.watch("l/", prefix=True, start_revision=now + 1) as queue:
@@ -274,7 +274,7 @@ def test_snapshot(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert (tmp_path / "snap.db").stat().st_size == info.size_bytes
 
     run(cluster, body)
-    # What a disk needs for gigabytes would keep the loop from renewing leases.
+    # An fsync of gigabytes on the event loop would block lease renewals.
     assert syncing[0] is not threading.main_thread()
 
 

@@ -45,7 +45,7 @@ def test_members_and_endpoints(cluster: Cluster, client: Client) -> None:
         assert narrow.get("k") is None
 
 
-def test_a_learner_comes_and_goes(client: Client) -> None:
+def test_add_update_and_remove_a_learner(client: Client) -> None:
     added = client.member_add(["http://127.0.0.1:1"], is_learner=True)
     assert added.member is not None
     assert added.member.is_learner
@@ -71,7 +71,7 @@ def test_status_hash_defragment_alarms_health(cluster: Cluster, client: Client) 
         assert status.version.startswith("3.")
         assert status.leader
         assert status.db_size_bytes > 0
-        # A read that the whole cluster confirms first: the member has this revision.
+        # A linearizable read ensures that the member has this revision.
         assert client.range("k", endpoint=endpoint).count == 1
         hashes.add(client.hash_kv(revision=revision, endpoint=endpoint).hash)
         client.defragment(endpoint=endpoint)
@@ -94,7 +94,7 @@ def test_move_leader(client: Client) -> None:
     assert NotLeaderError.default_code.name == "FAILED_PRECONDITION"
 
 
-def test_infinite_time_is_none_at_all(cluster: Cluster, tmp_path: Path) -> None:
+def test_infinite_timeout_means_no_timeout(cluster: Cluster, tmp_path: Path) -> None:
     with Client(cluster.endpoints, timeout=math.inf, user="nobody", password="none") as client:
         client.put("k", "")
         with client.watch("k", timeout=math.inf) as watch, client.tree_cache("k") as tree:
@@ -135,10 +135,10 @@ def test_calls_and_watches_survive_the_loss_of_any_member(cluster: Cluster, clie
             try:
                 written[value] = client.put("n", value, timeout=1).header.revision
             except (UnavailableError, DeadlineError) as error:
-                # Where the leader was lost while a write was under way, nobody can know.
+                # The outcome is unknown if the leader was lost while the write was in flight.
                 if error.outcome is Outcome.NOT_APPLIED:
                     refused.add(value)
-        until(lambda: client.get("n") is not None, "it is read")
+        until(lambda: client.get("n") is not None, "the key is readable")
         assert lease.refresh() == 20
         server.start()
         cluster.wait_ready()
@@ -160,7 +160,7 @@ def test_calls_and_watches_survive_the_loss_of_any_member(cluster: Cluster, clie
     lease.revoke()
 
 
-def test_a_read_leaves_a_frozen_member(cluster: Cluster, client: Client) -> None:
+def test_read_fails_over_from_a_frozen_member(cluster: Cluster, client: Client) -> None:
     client.put("k", "v")
     leader = cluster.leader()
     frozen, *others = (each for each in cluster.servers if each is not leader)
@@ -175,8 +175,8 @@ def test_a_read_leaves_a_frozen_member(cluster: Cluster, client: Client) -> None
         frozen.thaw()
 
 
-def test_a_watch_leaves_a_frozen_member(cluster: Cluster, client: Client) -> None:
-    # The same pings as by default, only sooner.
+def test_watch_fails_over_from_a_frozen_member(cluster: Cluster, client: Client) -> None:
+    # The default keepalive pings, with shorter intervals.
     impatient = [
         ("grpc.keepalive_time_ms", 1000),
         ("grpc.keepalive_timeout_ms", 500),
@@ -193,12 +193,12 @@ def test_a_watch_leaves_a_frozen_member(cluster: Cluster, client: Client) -> Non
             try:
                 writer.put("k", "v")
             except KvError:
-                return False  # the frozen one led, perhaps
+                return False  # the frozen member may have been the leader
             return True
 
         frozen.freeze()
         try:
-            until(writes, "the others go on")
+            until(writes, "the remaining members accept writes")
             response = watch.get(within_s(10))
             assert response is not None
             assert response.events[0].kv.key == b"k"
@@ -228,7 +228,7 @@ def test_without_a_quorum(cluster: Cluster, client: Client) -> None:
         cluster.wait_ready()
 
 
-def test_a_lock_is_handed_on_across_the_loss_of_a_member(
+def test_lock_passes_to_the_next_waiter_after_a_member_failure(
     cluster: Cluster,
 ) -> None:
     client = Client(cluster.endpoints)

@@ -1,4 +1,4 @@
-"""A program that uses a client ends, whatever it has left open."""
+"""A process that uses the client exits, regardless of what it leaves open."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ cluster = cluster_fixture(1)
 AT_NIGHT = bool(os.environ.get(QUIET))
 TIMES = 5 if AT_NIGHT else 1
 CHANCE = {"closes_the_watch": 40, "leaves_streams_of_heartbeats": 10} if AT_NIGHT else {}
-"""Where a program would hang now and then only."""
+"""Repetitions for scenarios that would hang only occasionally."""
 CODES = {"calls_exit": 3, "raises": 1, "raises_out_of_a_loop": 1, "writes_in_a_finalizer": 4}
 
 
 def held(cluster: Cluster) -> set[object]:
-    """What only its owner ends before its time."""
+    """Returns the current leases and instances, which only their owner removes early."""
     with cluster.client() as client:
         instances = client.registry.get_instances("exit").instances
         return {*client.leases().ids, *(str(each.name) for each in instances)}
@@ -36,13 +36,13 @@ def held(cluster: Cluster) -> set[object]:
 
 @dataclass
 class Program:
-    """`exit_child`, which runs what it is told to, and what all runs have said."""
+    """The `exit_child` process and the log of all its runs."""
 
     process: subprocess.Popen[str]
     log: Path
 
     def run(self, way: str, times: int) -> list[int]:
-        """The exit codes."""
+        """Runs a scenario and returns the exit codes."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.write(f"{way} {times}\n")
@@ -68,7 +68,7 @@ def program(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_ends(cluster: Cluster, program: Program, way: str) -> None:
+def test_process_exits(cluster: Cluster, program: Program, way: str) -> None:
     leaves = way.startswith("leaves_")
     before = held(cluster) if leaves else set()
     times = CHANCE.get(way, TIMES)

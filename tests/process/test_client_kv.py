@@ -74,7 +74,7 @@ def test_put_get_delete(client: Client) -> None:
     assert client.delete("k").deleted == 0
 
 
-def test_put_keeps_what_it_is_told_to(client: Client) -> None:
+def test_put_with_ignore_lease_and_ignore_value(client: Client) -> None:
     lease = client.lease_grant(60).id
     client.put("k", "v", lease=lease)
     client.put("k", "w", ignore_lease=True)
@@ -153,7 +153,7 @@ def test_txn_both_branches_and_nested(client: Client) -> None:
     assert isinstance(got, RangeResult)
     assert isinstance(inner, TxnResult)
     assert got.kvs[0].value == b"1"
-    assert inner.succeeded  # guards see the state before the transaction
+    assert inner.succeeded  # compares see the state before the transaction
     second = run()
     assert not second.succeeded
     found, deleted = second.responses
@@ -198,7 +198,7 @@ def test_compaction_errors(client: Client) -> None:
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-def test_refusals_have_types(client: Client) -> None:
+def test_server_errors_have_specific_types(client: Client) -> None:
     with pytest.raises(InvalidRequestError) as caught:
         client.get("")
     assert caught.value == catalogue.EMPTY_KEY
@@ -210,7 +210,7 @@ def test_refusals_have_types(client: Client) -> None:
         client.call(Unary(missing, pb.PutRequest(), Effect.WRITE, lambda m: m))
 
 
-def test_nobody_listens_means_not_applied() -> None:
+def test_connection_failure_means_not_applied() -> None:
     with Client(f"127.0.0.1:{free_ports(1)[0]}") as client:
         start = time.monotonic()
         error = failure(lambda timeout_s: client.put("k", "v", timeout=timeout_s), ConnectError)
@@ -254,14 +254,14 @@ def test_a_killed_server_leaves_a_write_unknown(cluster: Cluster, client: Client
     thread.join(within_s(5))
     server.start()
     assert [each.outcome for each in failures] == [Outcome.UNKNOWN]
-    # A read is repeated until the server is back.
+    # Reads are retried until the server is back.
     found = client.get("k", timeout=within_s(10))
     assert found is not None
     assert found.value == b"v"
 
 
 def unread_bytes(server: Server) -> int:
-    """What has arrived at its port and waits there to be read, as Linux counts it."""
+    """Returns the bytes in the receive queues of the server's sockets, from /proc/net/tcp."""
     port = f":{int(server.endpoint.rpartition(':')[2]):04X}"
     rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:])
     return sum(int(row[4].partition(":")[2], 16) for row in rows if row[1].endswith(port))
@@ -297,8 +297,8 @@ def test_closing_leaves_no_threads(cluster: Cluster) -> None:
         client.watch("k")
 
 
-def test_a_client_of_the_parent_is_refused_after_a_fork(client: Client) -> None:
-    client._connection.pid = os.getpid() + 1  # as the child would see it
+def test_inherited_client_raises_after_a_fork(client: Client) -> None:
+    client._connection.pid = os.getpid() + 1  # simulate a forked child
     with pytest.raises(ClientClosedError, match="after a fork"):
         client.get("k")
     client._connection.pid = os.getpid()

@@ -17,7 +17,7 @@ cluster = cluster_fixture(1)
 
 # The server's minimum at the fixture's election timeout.
 SHORT_S = 1
-# The shortest whose heartbeats may be late, as they are when the machine stands still for a moment.
+# The shortest TTL that tolerates late keepalives during a brief host stall.
 KEPT_S = 3
 
 
@@ -46,14 +46,14 @@ def test_grant_times_list_revoke(client: Client) -> None:
     assert client.keep_alive_once(granted.id).ttl_s == 0
 
 
-def test_an_id_can_be_chosen_once(client: Client) -> None:
+def test_explicit_lease_id_must_be_unique(client: Client) -> None:
     with client.lease(60, lease_id=0x1234, keep_alive=False) as lease:
         assert lease.id == 0x1234
         with pytest.raises((LeaseExistsError, PreconditionError)):
             client.lease_grant(60, lease_id=0x1234)
 
 
-def test_keys_of_a_lease_live_as_long_as_it_is_kept(client: Client) -> None:
+def test_keys_live_while_their_lease_is_kept_alive(client: Client) -> None:
     kept, left = client.lease(KEPT_S), client.lease(KEPT_S, keep_alive=False)
     client.put("kept", "", lease=kept.id)
     client.put("left", "", lease=left.id)
@@ -64,7 +64,7 @@ def test_keys_of_a_lease_live_as_long_as_it_is_kept(client: Client) -> None:
     kept.revoke()
     kept.revoke()
     assert client.get("kept") is None
-    assert not kept.lost  # ended by ourselves
+    assert not kept.lost  # an explicit revoke is not a loss
 
 
 def test_a_revoked_lease_is_reported_lost(client: Client) -> None:
@@ -83,7 +83,7 @@ def test_a_revoked_lease_is_reported_lost(client: Client) -> None:
         lease.refresh()
 
 
-def test_a_lease_without_contact_is_lost_before_the_server_can_drop_it(
+def test_disconnected_lease_is_reported_lost_before_it_can_expire(
     cluster: Cluster, client: Client
 ) -> None:
     lease = client.lease(SHORT_S)
@@ -97,7 +97,7 @@ def test_a_lease_without_contact_is_lost_before_the_server_can_drop_it(
     cluster.wait_ready()
 
 
-def test_keeping_survives_a_restart_of_the_server(cluster: Cluster, client: Client) -> None:
+def test_keepalive_survives_a_server_restart(cluster: Cluster, client: Client) -> None:
     lease = client.lease(30)
     client.put("k", "", lease=lease.id)
     cluster.servers[0].kill()

@@ -77,19 +77,19 @@ def test_try_and_timeout_leave_nothing_behind(client: Client) -> None:
     assert client.lock("l", ttl=5).try_acquire()
 
 
-def test_a_given_lease_is_kept(client: Client) -> None:
+def test_lock_does_not_revoke_a_caller_supplied_lease(client: Client) -> None:
     with client.lease(5) as lease:
         lock = client.lock("l", lease=lease)
         token = lock.acquire().token
         lock.release()
         assert lock.acquire().token > token
-        # The same lease locks twice.
+        # The same lease can acquire the lock twice.
         assert client.lock("l", lease=lease).try_acquire()
         lock.release()
         assert not lease.lost
 
 
-def test_who_loses_the_lease_loses_the_lock(client: Client) -> None:
+def test_losing_the_lease_loses_the_lock(client: Client) -> None:
     with client.lock("l", ttl=2) as lock:
         client.lease_revoke(lock.lease.id)
         assert client.lock("l", ttl=2).try_acquire()
@@ -98,7 +98,7 @@ def test_who_loses_the_lease_loses_the_lock(client: Client) -> None:
         assert not lock.held
 
 
-def test_waiting_ends_when_the_own_lease_is_lost(client: Client) -> None:
+def test_acquire_fails_when_the_waiter_loses_its_lease(client: Client) -> None:
     failures: list[LeaseLostError] = []
     mine = client.lease(5)
 
@@ -117,7 +117,7 @@ def test_waiting_ends_when_the_own_lease_is_lost(client: Client) -> None:
     assert len(failures) == 1
 
 
-def test_etcdctl_lock_waits_for_us_and_we_for_it(cluster: Cluster, client: Client) -> None:
+def test_lock_is_mutually_exclusive_with_etcdctl(cluster: Cluster, client: Client) -> None:
     etcdctl = [require("etcdctl"), "--endpoints", cluster.endpoints[0]]
     lock = client.lock("shared", ttl=5).acquire()
     with subprocess.Popen(
@@ -133,7 +133,7 @@ def test_etcdctl_lock_waits_for_us_and_we_for_it(cluster: Cluster, client: Clien
             with pytest.raises(LockTimeoutError):
                 client.lock("shared", ttl=5).acquire(timeout=0.2)
         finally:
-            other.terminate()  # it gives the lock back
+            other.terminate()  # releases the lock
     with client.lock("shared", ttl=5) as again:
         assert again.token > 0
 
@@ -159,7 +159,7 @@ def leadership_key(lines: list[str]) -> str:
     return lines[0]
 
 
-def test_election_passes_on(client: Client) -> None:
+def test_leadership_passes_to_the_next_candidate(client: Client) -> None:
     election = client.election("e")
     with pytest.raises(ElectionError):
         election.leader()

@@ -1,4 +1,4 @@
-"""Both clients and the real registry: registration, expiry, failover, and acknowledgements."""
+"""Both clients against the real registry: registration, expiry, failover and acknowledgments."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ cluster = cluster_fixture(3)
 
 
 def test_deregistering_waits_for_subscribers_of_all_members(cluster: Cluster) -> None:
-    # Before a member is started again: for 7 s it does not know who follows.
+    # Must run before any member restarts: for 7 s afterward, it does not know its subscribers.
     clients = [Client(endpoint) for endpoint in cluster.endpoints]
     slow, told = threading.Event(), threading.Event()
     try:
@@ -49,7 +49,7 @@ def test_deregistering_waits_for_subscribers_of_all_members(cluster: Cluster) ->
         assert not any(each.instances() for each in resolvers)
         resolvers[1].on_change(lambda change: told.set() or (slow.wait(60) and None))
         registration = clients[0].registry.register("pay", id="b", port=1)
-        # Who comes and goes before a resolver hears of it is no change there.
+        # An instance that is added and removed before the resolver is notified causes no change.
         assert told.wait(within_s(5))
         done = registration.deregister(wait=4)
         assert done.acknowledged is not None
@@ -61,7 +61,7 @@ def test_deregistering_waits_for_subscribers_of_all_members(cluster: Cluster) ->
             client.close()
 
 
-def test_every_call(cluster: Cluster) -> None:
+def test_every_registry_method(cluster: Cluster) -> None:
     with cluster.client() as client:
         registry = client.registry
         assert registry.create_namespace("shop")
@@ -117,7 +117,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_who_is_killed_goes_down_then_away(cluster: Cluster) -> None:
+def test_killed_instance_goes_down_and_then_expires(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.registry.set_settings("mortal", Settings(guard_enabled=False))
         everyone = Selection(health=Health.ALL)
@@ -139,7 +139,7 @@ def test_who_is_killed_goes_down_then_away(cluster: Cluster) -> None:
         ]
 
 
-def test_a_resolver_outlives_its_member(cluster: Cluster) -> None:
+def test_resolver_survives_the_loss_of_its_member(cluster: Cluster) -> None:
     with (
         cluster.client() as client,
         Client(cluster.endpoints[1:], shuffle=False) as other,
@@ -157,7 +157,7 @@ def test_a_resolver_outlives_its_member(cluster: Cluster) -> None:
                     until(lambda: not resolver.stale, timeout_s=20)
                 done = registration.deregister(wait=5)
                 until(lambda: not resolver.instances(), timeout_s=20)
-                # The dead member cannot say who watched there.
+                # The dead member cannot report its subscribers.
                 assert done.acknowledged is not None
                 assert done.acknowledged.acknowledged == 1
                 with pytest.raises(NoInstanceError):
@@ -176,7 +176,7 @@ def test_asyncio(cluster: Cluster) -> None:
             await resolver.wait_ready(within_s(5))
             async with client.registry.register("pay", port=8080, ttl=3) as registration:
                 await asyncio.to_thread(until, resolver.instances)
-                await asyncio.sleep(4.5)  # longer than its TTL: heartbeats keep it
+                await asyncio.sleep(4.5)  # longer than the TTL, so heartbeats are required
                 assert [each.id for each in resolver.instances()] == [registration.id]
                 await registration.set_status(Status.DRAINING)
                 await asyncio.to_thread(until, lambda: not resolver.instances())

@@ -1,4 +1,4 @@
-"""Both clients against a real server that asks for TLS, or for a user's token."""
+"""Both clients against a real server that requires TLS or a token."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def guarded(cluster: Cluster) -> Iterator[Cluster]:
     run("--user", "root:secret", "auth", "disable")
 
 
-def test_a_token_is_fetched_when_asked_for_and_renewed_when_it_has_ended(
+def test_token_is_fetched_on_demand_and_renewed_when_invalid(
     guarded: Cluster,
 ) -> None:
     with Client(guarded.endpoints) as stranger, pytest.raises(UnauthenticatedError):
@@ -73,9 +73,9 @@ def test_a_token_is_fetched_when_asked_for_and_renewed_when_it_has_ended(
     asyncio.run(main())
 
 
-def test_tls_with_certificates_on_both_sides(tmp_path: Path) -> None:
+def test_mutual_tls(tmp_path: Path) -> None:
     certificate, key = tmp_path / "cert.pem", tmp_path / "key.pem"
-    # One certificate that signed itself plays the authority, the server and the client.
+    # One self-signed certificate serves as the CA, server and client certificate.
     request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2"
     subprocess.run(
         [
@@ -106,10 +106,10 @@ def test_tls_with_certificates_on_both_sides(tmp_path: Path) -> None:
         pem = certificate.read_bytes()
         with Client(endpoint, ca=pem, cert=pem, key=key.read_bytes()) as client:
             assert client.get("k") is not None
-        # Without the authority the server's certificate is not trusted: nothing is ever sent.
+        # Without the CA, the server certificate is not trusted and nothing is sent.
         with Client(endpoint) as client:
             failure(lambda timeout_s: client.put("k", "v", timeout=timeout_s), ConnectError)
-        # Without a certificate of its own a client is turned away.
+        # A client without a certificate is rejected.
         with Client(endpoint, ca=pem, timeout=0.5) as client, pytest.raises(KvError):
             client.put("k", "v")
     finally:

@@ -1,4 +1,4 @@
-"""Watches of the blocking client against a real server, which is killed under them."""
+"""Watches of the blocking client against a real server, including server crashes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 
 def take(watch: Watch, count: int) -> list[Event]:
-    """The next `count` events."""
+    """Returns the next `count` events."""
     events: list[Event] = []
     while len(events) < count:
         response = watch.get(within_s(10))
@@ -48,7 +48,7 @@ def take(watch: Watch, count: int) -> list[Event]:
     return events
 
 
-def test_sees_what_happens_after_it_was_made(client: Client) -> None:
+def test_watch_receives_only_later_events(client: Client) -> None:
     client.put("w/0", "before")
     with client.watch("w/", prefix=True, prev_kv=True) as watch:
         client.put("w/1", "a")
@@ -66,14 +66,14 @@ def test_sees_what_happens_after_it_was_made(client: Client) -> None:
     assert list(watch) == []
 
 
-def test_events_one_by_one_are_all_of_them(client: Client) -> None:
+def test_events_iterator_can_resume_within_a_revision(client: Client) -> None:
     with client.watch("w/", prefix=True) as watch:
         client.txn().then(*(Put(f"w/{i}") for i in range(4))).commit()
         # Each loop is left after its first event, in the middle of a revision.
         assert [next(watch.events()).kv.key for _ in range(4)] == [b"w/0", b"w/1", b"w/2", b"w/3"]
 
 
-def test_starts_in_the_past_and_keeps_revisions_whole(client: Client) -> None:
+def test_historical_start_and_unsplit_revisions(client: Client) -> None:
     first = client.put("w/0", "").header.revision
     client.txn().then(*(Put(f"w/{i}", "txn") for i in range(1, 20))).commit()
     with client.watch("w/", prefix=True, start_revision=first) as watch:
@@ -103,7 +103,7 @@ def test_filters_and_single_keys(client: Client) -> None:
         assert [e.kv.value for e in take(puts, 2)] == [b"1", b"2"]
 
 
-def test_fragments_are_put_together(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fragments_are_reassembled(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     pieces: list[bool] = []
 
     def feed(cursor: WatchCursor, message: Any) -> WatchResponse | None:
@@ -115,7 +115,7 @@ def test_fragments_are_put_together(client: Client, monkeypatch: pytest.MonkeyPa
     keys = [f"f/{i}" for i in range(3)]
     for value in ("x" * 450_000, "y" * 450_000):
         revision = client.txn().then(*(Put(key, value) for key in keys)).commit().header.revision
-    # With the values before: one revision of 2.7 MB, and a piece may have 2 MB.
+    # With previous values, the revision is 2.7 MB, which exceeds the 2 MB fragment limit.
     with client.watch(
         "f/", prefix=True, start_revision=revision, prev_kv=True, fragment=True
     ) as watch:
@@ -128,7 +128,7 @@ def test_fragments_are_put_together(client: Client, monkeypatch: pytest.MonkeyPa
 def test_progress_on_request(client: Client) -> None:
     with client.watch("quiet") as watch:
         revision = client.put("elsewhere", "x").header.revision
-        # The server answers only when all watchers of the stream have caught up.
+        # The server responds only after all watchers of the stream have caught up.
         deadline = time.monotonic() + within_s(5)
         response = None
         while response is None and time.monotonic() < deadline:
@@ -140,7 +140,7 @@ def test_progress_on_request(client: Client) -> None:
         assert watch.next_revision == response.revision + 1
 
 
-def test_compacted_history_ends_the_watch(client: Client) -> None:
+def test_compaction_cancels_the_watch(client: Client) -> None:
     start = client.put("k", "1").header.revision
     last = client.put("k", "2").header.revision
     client.compact(last)
@@ -150,11 +150,11 @@ def test_compacted_history_ends_the_watch(client: Client) -> None:
         assert caught.value.compact_revision == last
         with pytest.raises(WatchCompacted):
             next(watch)
-        # Who forgets to cancel it now leaves nothing behind.
+        # Nothing leaks even if the caller never cancels the watch.
         until(lambda: watch._stop not in client._connection.closing._callbacks)
 
 
-def test_a_refused_watch_says_why(client: Client) -> None:
+def test_rejected_watch_raises_the_cause(client: Client) -> None:
     with pytest.raises(WatchCanceled):
         client.watch("b", range_end="a", timeout=within_s(5))
     with Client(f"127.0.0.1:{free_ports(1)[0]}") as nobody:
@@ -184,7 +184,7 @@ def test_a_slow_reader_loses_nothing(client: Client) -> None:
         assert [int(e.kv.value) for e in take(watch, 300)] == list(range(300))
 
 
-def test_no_gap_and_no_repeat_when_the_server_is_killed(cluster: Cluster, client: Client) -> None:
+def test_no_gaps_or_duplicates_when_the_server_is_killed(cluster: Cluster, client: Client) -> None:
     server = cluster.servers[0]
     written: list[int] = []
     stop = threading.Event()
@@ -196,7 +196,7 @@ def test_no_gap_and_no_repeat_when_the_server_is_killed(cluster: Cluster, client
                 try:
                     written.append(writer.put("n", str(number), timeout=2).header.revision)
                     number += 1
-                except Exception:  # not applied, or unknown: the watch will tell
+                except Exception:  # not applied or unknown; the watch shows which
                     continue
 
     with client.watch("n", require_leader=True) as watch:
@@ -220,6 +220,6 @@ def test_no_gap_and_no_repeat_when_the_server_is_killed(cluster: Cluster, client
             assert response is not None
             revisions += [e.kv.mod_revision for e in response.events]
     first = revisions[0]
-    # The one writer makes every revision, so the events must be consecutive.
+    # The only writer creates every revision, so the events must be consecutive.
     assert revisions == list(range(first, found.mod_revision + 1))
     assert set(written) <= set(revisions)

@@ -1,4 +1,4 @@
-"""The measurements of a whole company, with a handful of services: everybody knows everything."""
+"""The company-scale benchmark with a few services: every client must receive every update."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 
 @pytest.mark.nightly
-def test_a_company_of_three_services(tmp_path: Path) -> None:
+def test_company_benchmark_with_three_services(tmp_path: Path) -> None:
     told = tmp_path / "results.json"
     words = ["--scale=0.003", "--rounds=2", f"--directory={tmp_path}", f"--json={told}"]
     words += ["--only", "drains", "policies", "deployment", "death"]
@@ -31,7 +31,7 @@ def test_a_company_of_three_services(tmp_path: Path) -> None:
         timeout=within_s(50),
         check=False,
     )
-    # Without figures something is broken. How fast it all was is no matter here.
+    # A missing result file is a failure. The timings do not matter here.
     assert told.exists(), run.stdout + run.stderr
     figures = json.loads(told.read_text())
     assert figures["xDS clients"] == 6

@@ -1,4 +1,4 @@
-"""The demo of examples/demo, from its start to its end."""
+"""Runs examples/demo end to end."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ pytestmark = [
     pytest.mark.timeout(180),
     pytest.mark.skipif(shutil.which("perl") is None, reason="no perl"),
 ]
-# Below the ports of other tests; a cluster takes 24.
+# Below the ports of other tests. A cluster needs 24.
 BASE = 4_000 + os.getpid() % 100 * 24
 
 
 def processes_in(directory: Path) -> list[str]:
-    """Command lines of what runs in a directory."""
+    """Returns the command lines of the processes whose working directory is `directory`."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -53,7 +53,7 @@ def test_traffic_moves_when_one_of_three_is_killed(tmp_path: Path) -> None:
     killed = by_title["kill"]
     assert "python failed" in killed
     assert re.search(r"python +127\.0\.0\.1:\d+ +DOWN", killed), killed
-    assert killed.count("greeting.default.svc.kv.local.\n") == 2  # DNS knows the other two
+    assert killed.count("greeting.default.svc.kv.local.\n") == 2  # DNS returns the other two
     assert re.search(r"python \d+", by_title["The"]), by_title["The"]
     last = by_title["SIGTERM"].split("$ dig")[0].strip().splitlines()[-1]
     assert "perl" not in last

@@ -1,4 +1,4 @@
-"""A full disk and a full quota: refused, or ended with a sentence; nothing acknowledged is lost."""
+"""A full disk or quota rejects writes or stops the member, and loses no acknowledged write."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 DISK_MIB = 400
 KEEP_FREE_MIB = 256
-"""With less a member stands aside."""
+"""Below this much free space, a member stops serving."""
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def alarms(rpc: Rpc) -> int:
 
 
 def assert_clean(server: Server) -> None:
-    """The offline check has nothing to say."""
+    """Asserts that the offline check passes."""
     checked = subprocess.run(
         [*KVSTORE[:-1], "check", "--data-dir", str(server.data_dir)],
         capture_output=True,
@@ -72,7 +72,7 @@ def assert_clean(server: Server) -> None:
 
 
 def health(server: Server) -> str:
-    """The reason that /health gives; empty when all is well."""
+    """Returns the reason reported by /health, which is empty for a healthy member."""
     try:
         with urllib.request.urlopen(f"{server.http}/health", timeout=5) as answer:
             return str(json.load(answer)["reason"])
@@ -80,11 +80,11 @@ def health(server: Server) -> str:
         return str(json.load(answer)["reason"])
 
 
-def test_low_space_is_refused_before_anything_fails(small_disk: Path) -> None:
+def test_writes_are_rejected_before_the_disk_is_full(small_disk: Path) -> None:
     with make_cluster(small_disk) as cluster, Rpc(cluster.servers[0].endpoint) as rpc:
         rpc.put("before", "1")
         ballast = occupied(small_disk, (KEEP_FREE_MIB - 20) << 20)
-        until(lambda: refusal(rpc) == errors.DISK_SPACE_LOW, "it is refused")
+        until(lambda: refusal(rpc) == errors.DISK_SPACE_LOW, "writes are rejected")
         assert health(cluster.servers[0]) == errors.DISK_SPACE_LOW.message
         assert alarms(rpc) == 0
         assert rpc.get("before") == b"1"
@@ -94,7 +94,9 @@ def test_low_space_is_refused_before_anything_fails(small_disk: Path) -> None:
         assert health(cluster.servers[0]) == ""
 
 
-def test_two_members_go_on_without_the_one_that_is_short(small_disk: Path, tmp_path: Path) -> None:
+def test_cluster_continues_without_the_member_that_is_low_on_space(
+    small_disk: Path, tmp_path: Path
+) -> None:
     cluster = make_cluster(tmp_path, size=3)
     short = cluster.servers[1]
     short.directory = small_disk
@@ -104,7 +106,7 @@ def test_two_members_go_on_without_the_one_that_is_short(small_disk: Path, tmp_p
         for number in range(50):
             one.put(f"k{number}", "x")
             time.sleep(0.04)
-        until(lambda: refusal(two) == errors.STANDS_ASIDE, "it stands aside")
+        until(lambda: refusal(two) == errors.STANDS_ASIDE, "the member stops serving")
         assert list(two.status().errors) == [errors.STANDS_ASIDE.message]
         assert health(short) == errors.STANDS_ASIDE.message
         for number in range(50):
@@ -118,7 +120,7 @@ def test_two_members_go_on_without_the_one_that_is_short(small_disk: Path, tmp_p
         assert alarms(one) == 0
 
 
-def test_a_disk_that_is_full_at_once_loses_nothing_acknowledged(small_disk: Path) -> None:
+def test_suddenly_full_disk_loses_no_acknowledged_write(small_disk: Path) -> None:
     with make_cluster(small_disk) as cluster:
         server = cluster.servers[0]
         acked = {}
@@ -127,9 +129,9 @@ def test_a_disk_that_is_full_at_once_loses_nothing_acknowledged(small_disk: Path
             for number in range(50):
                 rpc.put(f"k{number:05}", value)
                 acked[f"k{number:05}"] = value
-            time.sleep(0.5)  # What was applied last is on its way into the store.
+            time.sleep(0.5)  # Let the last applied entries reach the store.
             ballast = occupied(small_disk, 3 << 20)
-            # Mostly faster than the look at the free space, which comes every second.
+            # This usually fills the disk before the free space check, which runs every second.
             failed = None
             for number in range(50, 20_000):
                 try:
@@ -155,12 +157,12 @@ def test_a_disk_that_is_full_at_once_loses_nothing_acknowledged(small_disk: Path
         with Rpc(server.endpoint) as rpc:
             found = {kv.key.decode(): kv.value.decode() for kv in rpc.range("k", "l").kvs}
             lost = [key for key in acked if found.get(key) != acked[key]]
-            assert not lost, f"{len(lost)} of {len(acked)} are gone"
+            assert not lost, f"{len(lost)} of {len(acked)} writes are missing"
             rpc.put("after", "1")
 
 
-def test_the_log_cannot_get_its_next_segment(small_disk: Path) -> None:
-    """The disk has room for the store, but not for 64 MiB more of log."""
+def test_no_space_for_the_next_wal_segment(small_disk: Path) -> None:
+    """The disk has space for the store, but not for another 64 MiB WAL segment."""
     with make_cluster(small_disk) as cluster:
         server = cluster.servers[0]
         client_value = bytes(1_000_000)
@@ -189,7 +191,7 @@ def test_the_log_cannot_get_its_next_segment(small_disk: Path) -> None:
             assert rpc.range("big/", "big0", count_only=True).count >= count
 
 
-def test_the_quota_refuses_and_lets_go_again(tmp_path: Path) -> None:
+def test_quota_rejects_writes_until_space_is_reclaimed(tmp_path: Path) -> None:
     quota = 8 << 20
     flags = (f"--quota-backend-bytes={quota}",)
     with make_cluster(tmp_path, size=3, extra=flags) as cluster:
@@ -206,10 +208,10 @@ def test_the_quota_refuses_and_lets_go_again(tmp_path: Path) -> None:
                 assert error.details() == errors.NO_SPACE.message
                 break
         assert 60 < stored < 160, stored
-        # Everything that adds is refused, at every member; what only reads or frees is not.
+        # Every member rejects requests that add data, but allows reads and deletes.
         wait_for_alarm(rpc)
         for caller in callers:
-            caller.get("q/0000")  # linearizable: it knows of the alarm
+            caller.get("q/0000")  # linearizable, so the member has seen the alarm
             assert refusal(caller) == errors.NO_SPACE
         for call in (
             lambda: client.grant(10),
@@ -223,27 +225,30 @@ def test_the_quota_refuses_and_lets_go_again(tmp_path: Path) -> None:
         assert any(alarm.alarm == 1 for alarm in rpc.call(
             "Maintenance", "Alarm", rpc_pb2.AlarmRequest()
         ).alarms)  # fmt: skip
-        # etcd's way back: delete, compact, defragment, disarm.
+        # etcd's recovery procedure: delete, compact, defragment, disarm.
         revision = rpc.delete("q/", "q0").header.revision
         client._rpc(
             "KV", "Compact", rpc_pb2.CompactionRequest(revision=revision, physical=True),
             "CompactionResponse",
         )  # fmt: skip
-        # Whoever was asked has waited for its own store.
+        # The member that handled the request has waited only for its own store.
         assert rpc.status().dbSizeInUse < quota // 8
         for caller in callers:
-            until(lambda caller=caller: caller.status().dbSizeInUse < quota // 8, "it is swept")  # type: ignore[misc]
+            until(
+                lambda caller=caller: caller.status().dbSizeInUse < quota // 8,
+                "the compaction finishes",
+            )  # type: ignore[misc]
             caller.call("Maintenance", "Defragment", rpc_pb2.DefragmentRequest(), timeout_s=20)
             assert caller.status().dbSize < quota // 2
         disarm_all(rpc)
         assert alarms(rpc) == 0
         for caller in callers:
-            caller.get("q/again")  # linearizable: it knows that there is no alarm
+            caller.get("q/again")  # linearizable, so the member has seen the disarm
             caller.put("q/again", value)
             caller.close()
 
 
-def test_a_disarmed_alarm_comes_back_while_the_quota_is_full(tmp_path: Path) -> None:
+def test_disarmed_alarm_is_raised_again_while_over_quota(tmp_path: Path) -> None:
     with make_cluster(tmp_path, extra=(f"--quota-backend-bytes={2 << 20}",)) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
@@ -256,13 +261,13 @@ def test_a_disarmed_alarm_comes_back_while_the_quota_is_full(tmp_path: Path) -> 
             assert refusal_of_large(rpc, 999)
             wait_for_alarm(rpc)
             server.kill()
-            server.start(wait=False)  # not healthy while there is an alarm, as etcd
-            until(lambda: answers(rpc), "the member answers")
-            assert refusal(rpc) == errors.NO_SPACE, "the alarm outlives a restart"
+            server.start(wait=False)  # as in etcd, a member with an alarm is unhealthy
+            until(lambda: answers(rpc), "the member responds")
+            assert refusal(rpc) == errors.NO_SPACE, "the alarm survives a restart"
 
 
 def wait_for_alarm(rpc: Rpc) -> None:
-    """It goes through the log after the first refusal."""
+    """Waits for the alarm, which is replicated after the first rejected write."""
     until(lambda: alarms(rpc), "an alarm")
 
 
