@@ -89,7 +89,9 @@ def missing(ways: Iterable[Way], *, is_http: bool = True) -> Iterator[Finding]:
             if goal.problem:
                 is_tcp = not is_http or way.calls == _NOT_HTTP
                 what, effect = (
-                    ("connections", "are closed") if is_tcp else ("calls", f"get a {goal.status}")
+                    ("connections", "are closed")
+                    if is_tcp
+                    else ("requests", f"get a {goal.status}")
                 )
                 share = "" if goal.share == 1 else f"{percent_words(goal.share)} of "
                 which = f" ({way.calls})" if way.calls else ""

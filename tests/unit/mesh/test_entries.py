@@ -215,7 +215,7 @@ REGISTERED = [service_view(name, each.instances(), {}) for name, each in SHOP.it
 
 
 @pytest.mark.parametrize(
-    ("documents", "said"),
+    ("documents", "expected"),
     [
         ([("we", VM_1)], "no ServiceEntry in shop selects its labels, and service details is not"),
         ([("we", "address: 2.2.2.2")], "entry is unused: no ServiceEntry in shop"),
@@ -236,15 +236,15 @@ REGISTERED = [service_view(name, each.instances(), {}) for name, each in SHOP.it
         ),
     ],
 )
-def test_lint_warnings(documents: list[tuple[str, str]], said: str) -> None:
+def test_lint_warnings(documents: list[tuple[str, str]], expected: str) -> None:
     given = [document(kind, spec, f"d{at}") for at, (kind, spec) in enumerate(documents)]
     found = [each.text for each in check(given, REGISTERED)]
-    assert bool(found) is bool(said), found
-    assert any(said in each for each in found) or not said, found
+    assert bool(found) is bool(expected), found
+    assert any(expected in each for each in found) or not expected, found
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "expected"),
     [
         ("labels: {app: a}\nnetwork: office", "address is required"),
         ('address: "*.example.com"', "*.example.com"),
@@ -252,9 +252,9 @@ def test_lint_warnings(documents: list[tuple[str, str]], said: str) -> None:
         ("address: 2.2.2.2\nports: {http: 0}", "0"),
     ],
 )
-def test_invalid_entries_are_rejected(spec: str, said: str) -> None:
+def test_invalid_entries_are_rejected(spec: str, expected: str) -> None:
     found = reading("we", spec)
-    assert any(said in each.text for each in found.mistakes), found
+    assert any(expected in each.text for each in found.mistakes), found
 
 
 def test_ignored_fields_produce_warnings() -> None:

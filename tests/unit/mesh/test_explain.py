@@ -154,13 +154,16 @@ def test_traffic_without_an_instance_is_reported() -> None:
     spec = "hosts: [payment]\nhttp:\n- match: [{uri: {prefix: /a}}]\n"
     spec += "  route: [{destination: {host: %s}}]"
     found = told(document("vs", spec % "payment, subset: v9"), document("dr", SUBSETS))
-    said = topics(found)
-    assert said["instances"] == (
+    expected = topics(found)
+    assert expected["instances"] == (
         False,
         "payment.shop has no subset v9, so requests (path starts with /a) get a 503",
     )
-    assert said["routes"] == (True, "VirtualService shop/a; requests that match no route get a 404")
-    assert said["rule"][1] == (
+    assert expected["routes"] == (
+        True,
+        "VirtualService shop/a; requests that match no route get a 404",
+    )
+    assert expected["rule"][1] == (
         "subset v2: nearby instances are preferred, an instance is ejected for 30s after 3 "
         "consecutive errors"
     )
@@ -219,7 +222,7 @@ def test_route_actions_are_described() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rule", "mode", "called", "caller", "passes", "said"),
+    ("rule", "mode", "called", "caller", "passes", "expected"),
     [
         ("", "", "payment", "order", True, "mutual TLS"),
         ("", "STRICT", "payment", "order", True, "required by PeerAuthentication shop/a"),
@@ -235,7 +238,7 @@ def test_route_actions_are_described() -> None:
     ],
 )
 def test_encryption_is_explained(
-    rule: str, mode: str, called: str, caller: str, passes: bool, said: str
+    rule: str, mode: str, called: str, caller: str, passes: bool, expected: str
 ) -> None:
     documents = []
     if rule:
@@ -245,7 +248,7 @@ def test_encryption_is_explained(
         documents.append(document("pa", f"mtls: {{mode: {mode}}}"))
     found = topics(told(*documents, called=called, caller=caller))
     assert found["encryption"][0] is passes
-    assert said in found["encryption"][1]
+    assert expected in found["encryption"][1]
 
 
 def test_instances_with_different_results_are_listed_separately() -> None:
@@ -346,7 +349,7 @@ def test_every_field_can_be_explained() -> None:
 
 
 @pytest.mark.parametrize(
-    ("called", "caller", "said"),
+    ("called", "caller", "expected"),
     [
         ("payment:http", "order", "invalid host 'payment:http'"),
         ("*.shop", "order", "is not a single host"),
@@ -354,8 +357,8 @@ def test_every_field_can_be_explained() -> None:
         ("pay ment", "order", "invalid host"),
     ],
 )
-def test_invalid_arguments_are_rejected(called: str, caller: str, said: str) -> None:
-    with pytest.raises(Invalid, match=said):
+def test_invalid_arguments_are_rejected(called: str, caller: str, expected: str) -> None:
+    with pytest.raises(Invalid, match=expected):
         told(called=called, caller=caller)
 
 

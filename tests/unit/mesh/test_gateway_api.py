@@ -111,12 +111,12 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(
-    ("kind", "spec", "said"), MISTAKES, ids=[said[:40] for *_, said in MISTAKES]
+    ("kind", "spec", "expected"), MISTAKES, ids=[expected[:40] for *_, expected in MISTAKES]
 )
-def test_validation_errors(kind: str, spec: str, said: str) -> None:
+def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading((kind, "a", spec))
     assert not found.documents
-    assert said in "\n".join(map(str, found.mistakes))
+    assert expected in "\n".join(map(str, found.mistakes))
 
 
 WEB = ("Gateway", "web", listeners(f"{HTTP}, hostname: '*.example.com'"))

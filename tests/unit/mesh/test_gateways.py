@@ -111,7 +111,7 @@ def test_gateway_node_metadata_is_parsed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("gateway", "said"),
+    ("gateway", "expected"),
     [
         ({"zone": "a"}, "listen must be a list"),
         ({"listen": [{"at": "0.0.0.0:1"}]}, "zone .* is required"),
@@ -140,8 +140,8 @@ def test_gateway_node_metadata_is_parsed() -> None:
         ({"listen": [{"at": "0.0.0.0:1"}], "zone": "a", "files": 1}, "expected a cluster name"),
     ],
 )
-def test_invalid_gateway_metadata_is_rejected(gateway: Any, said: str) -> None:
-    with pytest.raises(Invalid, match=said):
+def test_invalid_gateway_metadata_is_rejected(gateway: Any, expected: str) -> None:
+    with pytest.raises(Invalid, match=expected):
         asker_of_node("shop/gateway/1", {"kvstore": {"gateway": gateway}})
 
 

@@ -256,14 +256,16 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("documents", "said"), CASES, ids=[said[:40] for _, said in CASES])
-def test_lint_warnings(documents: list[tuple[str, str]], said: str) -> None:
+@pytest.mark.parametrize(
+    ("documents", "expected"), CASES, ids=[expected[:40] for _, expected in CASES]
+)
+def test_lint_warnings(documents: list[tuple[str, str]], expected: str) -> None:
     given = [
         document(kind, spec, "ab"[at], created=at + 1) for at, (kind, spec) in enumerate(documents)
     ]
     found = check(given, SERVICES)
-    assert any(said in each.text for each in found), "\n".join(map(str, found))
-    told = next(each for each in found if said in each.text)
+    assert any(expected in each.text for each in found), "\n".join(map(str, found))
+    told = next(each for each in found if expected in each.text)
     assert told.document in given
     assert told.line >= 4 or not told.field
 
@@ -329,7 +331,7 @@ def test_gateway_resource_without_a_running_gateway() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "spec", "namespace", "said"),
+    ("kind", "spec", "namespace", "expected"),
     [
         ("ap", "selector: {matchLabels: {app: paymnt}}", "istio-system", "no instance in any"),
         ("ap", "selector: {matchLabels: {app: payment}}", "istio-system", ""),
@@ -341,11 +343,13 @@ def test_gateway_resource_without_a_running_gateway() -> None:
     ],
 )
 def test_policy_that_selects_nothing_is_reported(
-    kind: str, spec: str, namespace: str, said: str
+    kind: str, spec: str, namespace: str, expected: str
 ) -> None:
     found = [each.text for each in check([document(kind, spec, "a", namespace)], SERVICES)]
-    assert len(found) == bool(said)
-    assert all(each.startswith("the policy protects nothing: ") and said in each for each in found)
+    assert len(found) == bool(expected)
+    assert all(
+        each.startswith("the policy protects nothing: ") and expected in each for each in found
+    )
     assert check([document(kind, "{}", "a", namespace)], []) == []
 
 

@@ -258,7 +258,11 @@ MISTAKES = [
     ("iop", provider("envoyExtAuthzGrpc: {service: a}"), "port is required"),
     ("iop", provider("envoyExtAuthzGrpc: {service: a, port: 0}"), "invalid port number 0"),
     ("iop", provider("envoyExtAuthzGrpc: {service: '*.a', port: 1}"), "must be a single host"),
-    ("iop", provider("envoyExtAuthzHttp: {service: a, port: 1, statusOnError: 200}"), "no status"),
+    (
+        "iop",
+        provider("envoyExtAuthzHttp: {service: a, port: 1, statusOnError: 200}"),
+        "not an HTTP error status",
+    ),
     ("iop", provider("envoyExtAuthzHttp: {service: a, port: 1, pathPrefix: a}"), "with a slash"),
     (
         "iop",
@@ -327,12 +331,12 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(
-    ("kind", "spec", "said"), MISTAKES, ids=[said[:40] for *_, said in MISTAKES]
+    ("kind", "spec", "expected"), MISTAKES, ids=[expected[:40] for *_, expected in MISTAKES]
 )
-def test_validation_errors(kind: str, spec: str, said: str) -> None:
+def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading(kind, spec)
     assert not found.documents
-    assert said in "\n".join(map(str, found.mistakes))
+    assert expected in "\n".join(map(str, found.mistakes))
     assert all(str(each).startswith("f.yaml:") for each in found.mistakes)
 
 
@@ -420,13 +424,13 @@ WARNINGS = [
 
 
 @pytest.mark.parametrize(
-    ("kind", "spec", "said"), WARNINGS, ids=[said[:40] for *_, said in WARNINGS]
+    ("kind", "spec", "expected"), WARNINGS, ids=[expected[:40] for *_, expected in WARNINGS]
 )
-def test_validation_warnings(kind: str, spec: str, said: str) -> None:
+def test_validation_warnings(kind: str, spec: str, expected: str) -> None:
     found = reading(kind, spec)
     assert found.documents, "\n".join(map(str, found.mistakes))
-    assert said in "\n".join(map(str, found.problems))
-    assert any(said in each.text for each in found.documents[0].remarks)
+    assert expected in "\n".join(map(str, found.problems))
+    assert any(expected in each.text for each in found.documents[0].remarks)
 
 
 @pytest.mark.parametrize("nothing", ["", "[]"])
@@ -445,7 +449,7 @@ def test_many_warnings_do_not_invalidate_a_resource() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "note", "value", "said"),
+    ("kind", "note", "value", "expected"),
     [
         ("VirtualService", "max-body", "ten", "invalid size ten; expected up to 2 GB"),
         ("VirtualService", "max-body", "3GB", "invalid size 3GB"),
@@ -460,12 +464,12 @@ def test_many_warnings_do_not_invalidate_a_resource() -> None:
         ("DestinationRule", "open", "true", "has no effect on kind DestinationRule"),
     ],
 )
-def test_annotations_are_validated(kind: str, note: str, value: str, said: str) -> None:
+def test_annotations_are_validated(kind: str, note: str, value: str, expected: str) -> None:
     spec = (
         "{host: a}" if kind == "DestinationRule" else "{hosts: [a], http: [{redirect: {uri: /}}]}"
     )
     meta = f'{{name: a, annotations: {{kvstore/{note}: "{value}", other/note: b}}}}'
     text = f"apiVersion: networking.istio.io/v1\nkind: {kind}\nmetadata: {meta}\nspec: {spec}\n"
     (problem,) = read(text, "f.yaml").problems
-    assert said in problem.text
+    assert expected in problem.text
     assert problem.field == f"metadata.annotations.kvstore/{note}"

@@ -299,8 +299,8 @@ def test_file_with_several_resources(content: bytes) -> None:
         "PeerAuthentication other/default",
     ]
     skipped, mistake = found.problems
-    said = "skipped Deployment (apps/v1): not a mesh resource"
-    assert str(skipped) == f"all.yaml:12: {said}"
+    expected = "skipped Deployment (apps/v1): not a mesh resource"
+    assert str(skipped) == f"all.yaml:12: {expected}"
     assert (mistake.line, mistake.field) == (18, "metadata.name")
     assert found.mistakes == (mistake,)
 
@@ -350,7 +350,7 @@ def test_json_with_tabs_and_snake_case_fields() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("kind: VirtualService\n", "f:1: apiVersion is required"),
         (
@@ -377,7 +377,7 @@ def test_json_with_tabs_and_snake_case_fields() -> None:
             "apiVersion: security.istio.io/v1\nkind: Gateway\n",
             "requires apiVersion: networking.istio.io/v1",
         ),
-        ("apiVersion: gateway.networking.x-k8s.io/v1alpha1\nkind: XMesh\n", "members are"),
+        ("apiVersion: gateway.networking.x-k8s.io/v1alpha1\nkind: XMesh\n", "member flags"),
         (
             "apiVersion: gateway.netwoking.k8s.io/v1\nkind: HTTPRoute\n",
             "an HTTPRoute requires apiVersion: gateway.networking.k8s.io/v1",
@@ -401,8 +401,8 @@ def test_json_with_tabs_and_snake_case_fields() -> None:
         ("a: " + "[" * 100_000, "f: the document is nested too deeply"),
     ],
 )
-def test_invalid_manifests(text: str, said: str) -> None:
-    assert said in "\n".join(map(str, read(text, "f").mistakes))
+def test_invalid_manifests(text: str, expected: str) -> None:
+    assert expected in "\n".join(map(str, read(text, "f").mistakes))
 
 
 def test_yaml_alias_expansion_is_limited() -> None:
@@ -434,7 +434,7 @@ def test_stored_form_round_trips() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "expected"),
     [
         (b"{", "value is not JSON"),
         (b"[]", "expected a mapping"),
@@ -442,8 +442,8 @@ def test_stored_form_round_trips() -> None:
         (b'{"kind":"Gateway"}', "apiVersion is required"),
     ],
 )
-def test_invalid_stored_values_are_rejected(value: bytes, said: str) -> None:
-    with pytest.raises(Invalid, match=said):
+def test_invalid_stored_values_are_rejected(value: bytes, expected: str) -> None:
+    with pytest.raises(Invalid, match=expected):
         decode(b"/kvstore/mesh/virtualservice/shop/a", value)
     with pytest.raises(Invalid, match="expected <kind>/<namespace>/<name>"):
         decode(b"/kvstore/mesh/a", value)

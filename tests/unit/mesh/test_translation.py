@@ -631,7 +631,7 @@ def test_node_metadata_is_parsed() -> None:
         ({"calls": {"payment": "localhost:80"}}, "'localhost:80' is not an IP address with a port"),
         ({"calls": {"pay ment": "127.0.0.1:80"}}, "invalid host 'pay ment'"),
         ({"calls": "payment"}, "calls has the wrong type: 'payment'"),
-        ({"calls": {"payment": {"port": 80}}}, "{'port': 80} has no port, or nowhere to listen"),
+        ({"calls": {"payment": {"port": 80}}}, "port and listen are required"),
         ({"inbound": {"x": {}}}, "invalid kvstore.inbound entry 'x'"),
         ({"proxy": 5}, "5 is not an IP address with a port"),
         ({"tags": [str(each) for each in range(2_000)]}, "too many labels: 2001 .maximum 1024"),
