@@ -90,7 +90,8 @@ def _endpoints(message: Any) -> Iterator[str]:
         for each in group.lb_endpoints:
             at = each.endpoint.address.socket_address
             weight = group.load_balancing_weight.value
-            yield f"{place} {at.address}:{at.port_value}, priority {group.priority}, share {weight}"
+            address = f"{at.address}:{at.port_value}"
+            yield f"{place} {address}, priority {group.priority}, weight {weight}"
 
 
 def _tidy(value: Any) -> Any:
@@ -122,7 +123,7 @@ def _cut(value: Any, usual: Any) -> Any:
     if isinstance(value, list) and isinstance(usual, list) and _has_parts(value):
         kept = [_cut(each, _alike(each, usual)) for each in value if each not in usual]
         names = {each.get("name") for each in value}
-        gone = [{"gone": each["name"]} for each in usual if each.get("name") not in names]
+        gone = [{"removed": each["name"]} for each in usual if each.get("name") not in names]
         # Both chains of a listener have the same filters.
         return [each for at, each in enumerate(kept) if each not in kept[:at]] + gone * (not kept)
     return value

@@ -25,7 +25,7 @@ from tests.support import gateways
 from tests.support.sample_mesh import instance, services
 
 FILES = sorted((Path(__file__).parent / "gateway").glob("*.yaml"))
-TOLD = "\n# told\n"
+TOLD = "\n# expected\n"
 SECURE = {"at": "0.0.0.0:8443", "certificate": "/etc/own/cert.pem", "key": "/etc/own/key.pem"}
 SHOP = services(
     instance("payment", 1, "eu/a", "v1"),
@@ -50,5 +50,5 @@ def test_gateway_resources(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(after)
         return
-    diff = unified_diff(before.splitlines(), after.splitlines(), "expected", "told", lineterm="")
+    diff = unified_diff(before.splitlines(), after.splitlines(), "expected", "actual", lineterm="")
     assert after == before, "\n".join(diff)

@@ -22,7 +22,7 @@ from tests.golden.mesh_runner import told
 from tests.support.sample_mesh import SHOP, sidecar
 
 FILES = sorted((Path(__file__).parent / "mesh").glob("*.yaml"))
-TOLD = "\n# told\n"
+TOLD = "\n# expected\n"
 ASKERS = {
     "order": sidecar(
         "order",
@@ -52,5 +52,5 @@ def test_sidecar_resources(path: Path) -> None:
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(after)
         return
-    diff = unified_diff(before.splitlines(), after.splitlines(), "expected", "told", lineterm="")
+    diff = unified_diff(before.splitlines(), after.splitlines(), "expected", "actual", lineterm="")
     assert after == before, f"{path.name}:\n" + "\n".join(diff)

@@ -200,10 +200,8 @@ def _check_denials(policies: Policies, proxies: Sequence[tuple[str, Labels]]) ->
 def _check_notes(service: Document[VirtualService]) -> Iterator[Advice]:
     """Warns about annotations that have no effect or that name a nonexistent route."""
     if not service.spec.hosts and service.spec.notes != NO_NOTES:
-        text = (
-            "annotations are ignored on a VirtualService without hosts; set them on the one that  "
-        )
-        yield Advice(service, "metadata.annotations", f"{text}delegates to it")
+        text = "annotations are ignored on a VirtualService without hosts; set them on the one that"
+        yield Advice(service, "metadata.annotations", f"{text} delegates to it")
         return
     there = [route.name for route in service.spec.http if route.name]
     for name in service.spec.notes.open_routes:

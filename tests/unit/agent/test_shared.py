@@ -69,7 +69,7 @@ def told(kind: ResourceType, body: bytes) -> str:
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
 def test_all_resource_references_are_prefixed(path: Path) -> None:
     """Otherwise, workloads would use each other's clusters and certificates."""
-    text = path.read_text().partition("\n# told\n")[0]
+    text = path.read_text().partition("\n# expected\n")[0]
     documents = read(text, path.name, Scope("shop")).documents
     translation = Translation(Policies([*documents, document("ra", KEYS)]), SHOP)
     ahead = [*translation.own(BOTH)]

@@ -338,7 +338,7 @@ def test_gateway_resource_without_a_running_gateway() -> None:
         ("ap", "{}", "istio-system", ""),
         ("ap", "{}", "shop", ""),
         ("ap", "{}", "shpo", "no instance is registered in shpo"),
-        ("pa", "selector: {matchLabels: {app: payment}}", "istio-system", "instance in istio-syst"),
+        ("pa", "selector: {matchLabels: {app: payment}}", "istio-system", "registered in istio-sy"),
         ("pa", "mtls: {mode: STRICT}", "istio-system", ""),
     ],
 )

@@ -31,7 +31,11 @@ MISTAKES = [
     ("vs", route("timeout: 0s"), "must be at least 1ms; omit the field"),
     ("vs", route("timeout: 5"), "5 has no unit; did you mean 5s?"),
     ("vs", route("timeout: 1500us"), "1500us is not a whole number of milliseconds"),
-    ("vs", route("timeout: soon"), "'soon' is not a duration; use a value such as 100ms"),
+    (
+        "vs",
+        route("timeout: soon"),
+        "'soon' is not a duration; use a value such as 100ms, 5s or 1h30m",
+    ),
     ("vs", route("match: [{uri: {regex: '/a(?=b)'}}]"), "RE2 does not support lookahead"),
     ("vs", route("match: [{uri: {regex: '(a)\\1'}}]"), "RE2 does not support backreferences"),
     ("vs", route("match: [{headers: {x-user: {prefix: ''}}}]"), "prefix must not be empty"),
@@ -385,7 +389,7 @@ WARNINGS = [
     (
         "dr",
         "host: a\ntrafficPolicy: {outlierDetection: {consecutiveErrors: 7}}",
-        "write consecutive5xxErrors",
+        "use consecutive5xxErrors",
     ),
     (
         "dr",

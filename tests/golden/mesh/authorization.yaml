@@ -1,4 +1,4 @@
-# order may ask for what is below /api/, nobody for what is below /admin.
+# `order` may access paths under /api/. Paths under /admin are denied to everyone.
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata:
@@ -27,7 +27,7 @@ spec:
     - operation:
         paths: [/admin*]
 
-# told
+# expected
 payment:
   listener inbound|8080:
     filter_chains:

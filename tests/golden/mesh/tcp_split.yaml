@@ -1,4 +1,4 @@
-# TCP: one connection in five goes to another database.
+# One TCP connection in five goes to another database.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -15,7 +15,7 @@ spec:
         host: database-next
       weight: 20
 
-# told
+# expected
 order:
   listener outbound|5432|database.shop:
     filter_chains:

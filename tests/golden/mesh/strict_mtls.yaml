@@ -1,4 +1,4 @@
-# Mutual TLS is a must for all services of the namespace. Callers need no document.
+# All services in the namespace require mutual TLS. Callers need no configuration.
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
 metadata:
@@ -7,12 +7,12 @@ spec:
   mtls:
     mode: STRICT
 
-# told
+# expected
 payment:
   listener inbound|8080:
     filter_chains:
-      - gone: plain-http
-      - gone: plain
+      - removed: plain-http
+      - removed: plain
   routes inbound|8080:
     typed_per_filter_config:
       access.deny:

@@ -1,4 +1,4 @@
-# Circuit breaking: limits for each caller, and a pause for instances that fail five times in a row.
+# Each caller has connection limits, and an instance is ejected after five consecutive errors.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
@@ -20,7 +20,7 @@ spec:
       baseEjectionTime: 30s
       maxEjectionPercent: 50
 
-# told
+# expected
 order:
   cluster outbound|8080||payment.shop:
     connect_timeout: 2s
@@ -43,7 +43,7 @@ order:
           max_requests_per_connection: 10
   endpoints outbound|8080||payment.shop:
     endpoints:
-      - eu/a 10.0.16.1:8080, priority 0, share 1
-      - eu/b 10.0.16.2:8080, priority 1, share 1
-      - asia/a 10.0.16.4:8080, priority 2, share 1
-      - us/a 10.0.16.3:8080, priority 2, share 1
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
+      - eu/b 10.0.16.2:8080, priority 1, weight 1
+      - asia/a 10.0.16.4:8080, priority 2, weight 1
+      - us/a 10.0.16.3:8080, priority 2, weight 1

@@ -1,6 +1,6 @@
-# `order` calls `payment`, and nobody has written a document.
+# `order` calls `payment` with no mesh resources applied.
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     name: outbound|8080|payment.shop
@@ -153,7 +153,7 @@ order:
           typed_config: {}
   endpoints outbound|8080||payment.shop:
     endpoints:
-      - asia/a 10.0.16.4:8080, priority 0, share 1
-      - eu/a 10.0.16.1:8080, priority 0, share 1
-      - eu/b 10.0.16.2:8080, priority 0, share 1
-      - us/a 10.0.16.3:8080, priority 0, share 1
+      - asia/a 10.0.16.4:8080, priority 0, weight 1
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
+      - eu/b 10.0.16.2:8080, priority 0, weight 1
+      - us/a 10.0.16.3:8080, priority 0, weight 1

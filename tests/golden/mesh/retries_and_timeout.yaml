@@ -1,4 +1,4 @@
-# Up to three more tries of 2 seconds each, but no more than 5 seconds in all.
+# Up to three retries of 2 seconds each, within an overall timeout of 5 seconds.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -17,7 +17,7 @@ spec:
       retryOn: 5xx,503
       backoff: 100ms
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:

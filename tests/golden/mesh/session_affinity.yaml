@@ -1,4 +1,4 @@
-# A cookie decides, and who has none gets one for an hour.
+# Consistent hashing by cookie. A client without the cookie gets one with a TTL of 1 hour.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
@@ -12,7 +12,7 @@ spec:
           name: customer
           ttl: 3600s
 
-# told
+# expected
 order:
   routes outbound|8080|payment.shop:
     virtual_hosts:

@@ -1,4 +1,4 @@
-# What stands behind /api/ is asked for without it, /old has moved, and /health is answered at once.
+# The /api/ prefix is stripped, /old is redirected, and /health gets a direct response.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -46,7 +46,7 @@ spec:
     - destination:
         host: payment
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:

@@ -61,7 +61,7 @@ spec:
   - from: [{source: {notIpBlocks: [10.0.0.0/8]}}]
     to: [{operation: {paths: ["/admin*"]}}]
 
-# told
+# expected
 gateway:
   listener edge|8080:
     default_filter_chain:
@@ -855,7 +855,7 @@ gateway:
           http_protocol_options: {}
   endpoints outbound|8080|v2|payment.shop:
     endpoints:
-      - eu/a 10.0.16.2:8080, priority 0, share 1
+      - eu/a 10.0.16.2:8080, priority 0, weight 1
   cluster outbound|8080|v1|payment.shop:
     name: outbound|8080|v1|payment.shop
     type: EDS
@@ -882,7 +882,7 @@ gateway:
           http_protocol_options: {}
   endpoints outbound|8080|v1|payment.shop:
     endpoints:
-      - eu/a 10.0.16.1:8080, priority 0, share 1
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
   cluster grpc|8080|v2|payment.shop:
     name: grpc|8080|v2|payment.shop
     type: EDS
@@ -1044,4 +1044,4 @@ gateway:
     alt_stat_name: database/shop|5432
   endpoints outbound|5432||database.shop:
     endpoints:
-      - eu/a 10.0.71.1:5432, priority 0, share 1
+      - eu/a 10.0.71.1:5432, priority 0, weight 1

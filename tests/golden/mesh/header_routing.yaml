@@ -1,4 +1,4 @@
-# Who sends the header `x-user: beta` gets v2, everybody else v1.
+# Requests with the header `x-user: beta` go to v2, and all others to v1.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -35,7 +35,7 @@ spec:
     labels:
       version: v2
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:
@@ -64,8 +64,8 @@ order:
             sni: outbound_.8080_.v2_.payment.shop
   endpoints outbound|8080|v2|payment.shop:
     endpoints:
-      - asia/a 10.0.16.4:8080, priority 0, share 1
-      - us/a 10.0.16.3:8080, priority 0, share 1
+      - asia/a 10.0.16.4:8080, priority 0, weight 1
+      - us/a 10.0.16.3:8080, priority 0, weight 1
   cluster outbound|8080|v1|payment.shop:
     name: outbound|8080|v1|payment.shop
     eds_cluster_config:
@@ -77,5 +77,5 @@ order:
             sni: outbound_.8080_.v1_.payment.shop
   endpoints outbound|8080|v1|payment.shop:
     endpoints:
-      - eu/a 10.0.16.1:8080, priority 0, share 1
-      - eu/b 10.0.16.2:8080, priority 0, share 1
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
+      - eu/b 10.0.16.2:8080, priority 0, weight 1

@@ -1,4 +1,4 @@
-# `cart` gets a copy of every eighth request, and nobody waits for its answer.
+# One request in eight is mirrored to `cart`, whose response is ignored.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -15,7 +15,7 @@ spec:
     mirrorPercentage:
       value: 12.5
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:
@@ -48,4 +48,4 @@ order:
             sni: outbound_.8080_._.cart.shop
   endpoints outbound|8080||cart.shop:
     endpoints:
-      - eu/a 10.0.176.1:8080, priority 0, share 1
+      - eu/a 10.0.176.1:8080, priority 0, weight 1

@@ -1,4 +1,4 @@
-# CORS: pages of shop.example.com may read the answers.
+# Pages from shop.example.com may read the responses.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -17,7 +17,7 @@ spec:
     - destination:
         host: payment
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:

@@ -1,4 +1,4 @@
-# One request in ten waits for 2 seconds, and one in a thousand fails.
+# One request in ten is delayed by 2 seconds, and one in a thousand is aborted.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -20,7 +20,7 @@ spec:
     - destination:
         host: payment
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:

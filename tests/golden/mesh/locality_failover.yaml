@@ -1,4 +1,4 @@
-# Without healthy instances in eu, callers there go to us first.
+# When `eu` has no healthy instances, its callers fail over to `us` first.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
@@ -14,7 +14,7 @@ spec:
     outlierDetection:
       consecutive5xxErrors: 5
 
-# told
+# expected
 order:
   cluster outbound|8080||payment.shop:
     outlier_detection:
@@ -27,7 +27,7 @@ order:
       always_eject_one_host: true
   endpoints outbound|8080||payment.shop:
     endpoints:
-      - eu/a 10.0.16.1:8080, priority 0, share 1
-      - eu/b 10.0.16.2:8080, priority 1, share 1
-      - us/a 10.0.16.3:8080, priority 2, share 1
-      - asia/a 10.0.16.4:8080, priority 3, share 1
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
+      - eu/b 10.0.16.2:8080, priority 1, weight 1
+      - us/a 10.0.16.3:8080, priority 2, weight 1
+      - asia/a 10.0.16.4:8080, priority 3, weight 1

@@ -1,4 +1,4 @@
-# What a subset has replaces that of the host as a whole: v2 has no limit of 100 connections.
+# A subset's settings replace the host's, so the limit of 100 connections does not apply to v2.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata:
@@ -31,7 +31,7 @@ spec:
         host: payment
         subset: v2
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:
@@ -56,5 +56,5 @@ order:
             sni: outbound_.8080_.v2_.payment.shop
   endpoints outbound|8080|v2|payment.shop:
     endpoints:
-      - asia/a 10.0.16.4:8080, priority 0, share 1
-      - us/a 10.0.16.3:8080, priority 0, share 1
+      - asia/a 10.0.16.4:8080, priority 0, weight 1
+      - us/a 10.0.16.3:8080, priority 0, weight 1

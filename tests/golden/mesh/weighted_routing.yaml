@@ -1,4 +1,4 @@
-# 90 percent of the requests go to v1, 10 percent to v2.
+# 90% of requests go to v1 and 10% to v2.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:
@@ -29,7 +29,7 @@ spec:
   - name: v2
     labels: {version: v2}
 
-# told
+# expected
 order:
   listener outbound|8080|payment.shop:
     filter_chains:
@@ -56,8 +56,8 @@ order:
             sni: outbound_.8080_.v1_.payment.shop
   endpoints outbound|8080|v1|payment.shop:
     endpoints:
-      - eu/a 10.0.16.1:8080, priority 0, share 1
-      - eu/b 10.0.16.2:8080, priority 0, share 1
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
+      - eu/b 10.0.16.2:8080, priority 0, weight 1
   cluster outbound|8080|v2|payment.shop:
     name: outbound|8080|v2|payment.shop
     eds_cluster_config:
@@ -69,5 +69,5 @@ order:
             sni: outbound_.8080_.v2_.payment.shop
   endpoints outbound|8080|v2|payment.shop:
     endpoints:
-      - asia/a 10.0.16.4:8080, priority 0, share 1
-      - us/a 10.0.16.3:8080, priority 0, share 1
+      - asia/a 10.0.16.4:8080, priority 0, weight 1
+      - us/a 10.0.16.3:8080, priority 0, weight 1

@@ -1,6 +1,6 @@
-# A gateway leads to all services by fixed names.
+# With no resources applied, a gateway exposes every service under a default host name.
 
-# told
+# expected
 gateway:
   listener edge|8080:
     name: edge|8080
@@ -460,8 +460,8 @@ gateway:
           http_protocol_options: {}
   endpoints outbound|8080||payment.shop:
     endpoints:
-      - eu/a 10.0.16.1:8080, priority 0, share 2
-      - eu/a 10.0.16.2:8080, priority 0, share 2
+      - eu/a 10.0.16.1:8080, priority 0, weight 2
+      - eu/a 10.0.16.2:8080, priority 0, weight 2
   cluster grpc|80||payment.shop:
     name: grpc|80||payment.shop
     type: EDS

@@ -1,4 +1,4 @@
-# The program speaks plain HTTP with its sidecar, which encrypts.
+# The application sends plain HTTP to its sidecar, which originates TLS.
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata:
@@ -23,7 +23,7 @@ spec:
     tls:
       mode: SIMPLE
 
-# told
+# expected
 order:
   listener outbound|80|api.example.com:
     filter_chains:
