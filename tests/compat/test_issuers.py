@@ -95,15 +95,15 @@ def test_keys_are_found_from_the_issuer(tmp_path: Path, service: str) -> None:
 
             until(lambda: client.registry.get_instances(service), "it is registered")
             # The other issuer does not answer yet. Everybody hears why its tokens are refused.
-            why = f"those of {missing} get a 401, since its keys are not known: /.well-known/"
+            why = f"tokens from {missing} get a 401 because its keys are not loaded: /.well-known/"
             until(lambda: why in explained(), "explain tells the reason")
-            assert f"True the keys of {issuer.name} are known" in explained()
+            assert f"True the keys of {issuer.name} are loaded" in explained()
             assert f"rejects tokens from {missing} (401)" in agents[0].log()
             assert "Connection refused" in agents[0].log()
             assert "Jwks" not in agents[0].log(), "Envoy would repeat it without the reason"
             others.append(Issuer(late, path="/realms/late"))
             until(lambda: status(edge, others[-1].bearer()) == 200, "its token is taken, too")
-            until(lambda: f"True the keys of {missing} are known" in explained(), "explain knows")
+            until(lambda: f"True the keys of {missing} are loaded" in explained(), "it is reported")
             assert status(edge, issuer.bearer()) == 200
         finally:
             for agent in agents:
