@@ -1,4 +1,4 @@
-"""DNS of real servers: flags, ports in use, measurements, a member without the others."""
+"""The DNS front end of real servers: flags, port conflicts, latency and loss of quorum."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ KEY = "/kvstore/services/default/payment/"
 
 
 def dns_cluster(directory: Path, size: int = 1) -> tuple[Cluster, list[int]]:
-    """A cluster whose members serve DNS, and their ports."""
+    """Returns a cluster whose members serve DNS, and their DNS ports."""
     cluster = make_cluster(directory, size=size)
     ports = free_ports(size)
     for server, port in zip(cluster.servers, ports, strict=True):
@@ -55,20 +55,20 @@ def addresses(port: int) -> set[str]:
 
 
 def until(port: int, wanted: set[str], timeout_s: float = 10.0) -> float:
-    """Asks until the answer is this one; how long that took, in seconds."""
+    """Polls until DNS returns the given addresses, and returns the elapsed seconds."""
     began = time.monotonic()
     while (found := addresses(port)) != wanted:
-        assert time.monotonic() - began < within_s(timeout_s), f"{found}, not {wanted}"
+        assert time.monotonic() - began < within_s(timeout_s), f"got {found}, expected {wanted}"
         time.sleep(0.01)
     return time.monotonic() - began
 
 
-def test_what_an_etcd_client_writes_is_answered_and_counted(tmp_path: Path) -> None:
+def test_instances_written_through_the_etcd_api_are_served_and_counted(tmp_path: Path) -> None:
     cluster, (port,) = dns_cluster(tmp_path)
     with cluster, Rpc(cluster.servers[0].endpoint) as rpc:
         assert ask(port).rcode() == dns.rcode.NXDOMAIN
         rpc.put(KEY + "one", value("10.0.0.1"))
-        assert addresses(port) == {"10.0.0.1"}, "at once"
+        assert addresses(port) == {"10.0.0.1"}, "visible immediately"
         assert ask(port).answer[0].ttl == 7
         rpc.put(KEY + "one", value("10.0.0.1", "DRAINING"))
         assert addresses(port) == set()
@@ -82,7 +82,7 @@ def test_what_an_etcd_client_writes_is_answered_and_counted(tmp_path: Path) -> N
             dns.query.udp(dns.message.make_query(NAME, "A"), "127.0.0.1", timeout=0.2, port=port)
 
 
-def test_only_who_has_asked_for_a_service_is_waited_for(tmp_path: Path) -> None:
+def test_deregistration_reports_dns_clients_only_for_queried_services(tmp_path: Path) -> None:
     cluster, (port,) = dns_cluster(tmp_path)
     with cluster, Client(cluster.endpoints) as client:
         for service in ("payment", "cart"):
@@ -96,7 +96,7 @@ def test_only_who_has_asked_for_a_service_is_waited_for(tmp_path: Path) -> None:
     assert [each and dict(each.cannot_acknowledge) for each in told] == [{"dns": 1}, {}]
 
 
-def test_while_authentication_is_on_the_rights_of_one_user_count(tmp_path: Path) -> None:
+def test_dns_user_permissions_apply_when_authentication_is_enabled(tmp_path: Path) -> None:
     cluster, (port,) = dns_cluster(tmp_path)
     server = cluster.servers[0]
     server.extra = (*server.extra, "--dns-user=dns")
@@ -126,13 +126,13 @@ def test_while_authentication_is_on_the_rights_of_one_user_count(tmp_path: Path)
             auth("RoleGrantPermission", name="dns", perm=perm)
             assert codes() == ["NOERROR", "NOERROR"]
             auth("AuthEnable")
-            assert codes() == ["NOERROR", "NXDOMAIN"], "at once"
+            assert codes() == ["NOERROR", "NXDOMAIN"], "takes effect immediately"
         assert server.stop() == 0
         server.start()
         assert codes() == ["NOERROR", "NXDOMAIN"]
 
 
-def test_every_member_knows_within_a_moment_and_goes_on_alone(tmp_path: Path) -> None:
+def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path) -> None:
     cluster, ports = dns_cluster(tmp_path, size=3)
     with cluster, Rpc(cluster.servers[0].endpoint) as rpc:
         slowest = 0.0
@@ -142,7 +142,7 @@ def test_every_member_knows_within_a_moment_and_goes_on_alone(tmp_path: Path) ->
         assert slowest < within_s(2.0)
         for server in cluster.servers[1:]:
             server.kill()
-        quiet.until(lambda: not rpc.status().leader, "it knows of no leader")
+        quiet.until(lambda: not rpc.status().leader, "the member has no leader")
         assert addresses(ports[0]) == {"10.0.0.19"}
         assert ask(ports[0], "x.default.svc.kv.local").rcode() == dns.rcode.NXDOMAIN
 
@@ -150,10 +150,10 @@ def test_every_member_knows_within_a_moment_and_goes_on_alone(tmp_path: Path) ->
 ROUNDS = int(os.environ.get("KVSTORE_DNS_ROUNDS", "3"))
 
 
-def test_from_sigterm_to_dns(tmp_path: Path) -> None:
-    """How long until no member shows an instance whose agent was told to stop.
+def test_latency_from_sigterm_to_dns(tmp_path: Path) -> None:
+    """Measures the time from an agent's SIGTERM until no member returns its instance.
 
-    `KVSTORE_DNS_ROUNDS=100 pytest -s` measures it.
+    Run `KVSTORE_DNS_ROUNDS=100 pytest -s` for a meaningful measurement.
     """
     cluster, ports = dns_cluster(tmp_path, size=3)
     took_s = []
@@ -174,11 +174,11 @@ def test_from_sigterm_to_dns(tmp_path: Path) -> None:
                 agent.close()
     took_s.sort()
     print(f"{ROUNDS} rounds: median {1e3 * took_s[ROUNDS // 2]:.1f} ms, ", end="")
-    print(f"p99 {1e3 * took_s[int(0.99 * ROUNDS)]:.1f} ms, most {1e3 * took_s[-1]:.1f} ms")
+    print(f"p99 {1000.0 * took_s[int(0.99 * ROUNDS)]:.1f} ms, max {1000.0 * took_s[-1]:.1f} ms")
     assert took_s[ROUNDS // 2] < within_s(1.0), took_s
 
 
-def test_what_is_registered_is_answered_from_the_next_moment_on(tmp_path: Path) -> None:
+def test_registration_is_visible_in_dns_immediately(tmp_path: Path) -> None:
     cluster, (port,) = dns_cluster(tmp_path)
     with cluster, Client(cluster.endpoints) as client:
         with client.registry.register("payment", port=8080, address="10.0.0.1", ttl=9):
@@ -190,7 +190,7 @@ def test_what_is_registered_is_answered_from_the_next_moment_on(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-def test_a_port_in_use_is_a_sentence(tmp_path: Path, kind: socket.SocketKind) -> None:
+def test_port_in_use_is_reported(tmp_path: Path, kind: socket.SocketKind) -> None:
     with socket.socket(socket.AF_INET, kind) as other:
         other.bind(("127.0.0.1", 0))
         if kind == socket.SOCK_STREAM:
@@ -201,10 +201,10 @@ def test_a_port_in_use_is_a_sentence(tmp_path: Path, kind: socket.SocketKind) ->
         assert server.wait(20) == 1
         assert f"cannot listen on 127.0.0.1:{port}: the port is in use" in server.log()
         assert "--listen-dns another port" in server.log()
-        assert not server.data_dir.exists(), "found before the data directory is touched"
+        assert not server.data_dir.exists(), "detected before the data directory is created"
 
 
-def test_a_member_that_comes_back_answers_from_its_disk(tmp_path: Path) -> None:
+def test_restarted_member_serves_dns_from_its_store(tmp_path: Path) -> None:
     cluster, (port,) = dns_cluster(tmp_path)
     with cluster:
         server = cluster.servers[0]

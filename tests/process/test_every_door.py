@@ -1,7 +1,7 @@
-"""Every port of a member is asked the same bad questions; none of them may hold up others.
+"""Sends the same abusive requests to every port of a member; none may delay other clients.
 
-Nobody has to think of a door that is added: the member gets every flag that makes it listen, and
-its ports are read off the process.
+New listeners are covered automatically: the member gets every `--listen-*` flag, and the ports are
+read from /proc.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
 MIB = 1024 * 1024
 PATHS = ("/", "/v3/kv/txn", "/v3/watch", "/api/v1/login", "/v1/txn", "/eureka/apps/a")
-"""Where bodies are read, at one door or another."""
+"""Paths at which some front end reads a request body."""
 NO_PORTS = {"listen-curve-preferences"}
-"""Flags that sound as if they opened a port."""
+"""`--listen-*` flags that do not open a port."""
 CLIENTS = 4
-"""That ask one question at one door side by side, if it has an end."""
+"""Concurrent clients per port and finite request."""
 ASKED_S = 4.0
 GROWTH_MIB = 700
-"""The budget of what arrives, the texts that are read meanwhile, and what the allocator keeps."""
+"""Covers the request buffer budget, the bodies being parsed, and allocator overhead."""
 
 Question = Iterable[bytes]
 
@@ -49,7 +49,7 @@ def head(path: str, *lines: str, method: str = "POST") -> bytes:
 
 
 class Endless:
-    """Says something, and then the same again and again; to each who asks."""
+    """A reusable request that consists of a prefix and an endlessly repeated chunk."""
 
     def __init__(self, first: bytes, again: bytes) -> None:
         self._first = first
@@ -65,7 +65,7 @@ def packed() -> bytes:
 
 
 def questions() -> Iterator[tuple[str, list[Question]]]:
-    """By name: one for each path, where it has one."""
+    """Yields named groups of requests, with one request per path where that applies."""
     chunk = b"10000\r\n" + b" " * 65_536 + b"\r\n"
     zipped = packed()
     length = f"Content-Length: {4 * MIB}"
@@ -130,12 +130,12 @@ def questions() -> Iterator[tuple[str, list[Question]]]:
 
 
 def listeners(server: Server) -> list[int]:
-    """The TCP ports at which its process listens."""
+    """Returns the TCP ports that the server process listens on."""
     assert server.process is not None
     process = Path(f"/proc/{server.process.pid}")
     opened = set()
     for each in (process / "fd").iterdir():
-        with contextlib.suppress(OSError):  # closed meanwhile
+        with contextlib.suppress(OSError):  # already closed
             opened.add(os.readlink(each))
     rows = [line.split() for line in (process / "net/tcp").read_text().splitlines()[1:]]
     return sorted(
@@ -147,7 +147,7 @@ def listeners(server: Server) -> list[int]:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A member that listens wherever a flag lets it."""
+    """A member with every listener enabled."""
     given = {"listen-client-urls", "listen-peer-urls", "listen-metrics-urls"}
     flags = {each.name for each in FLAGS if each.name.startswith("listen-")} - NO_PORTS
     more = dict(zip(sorted(flags - given), free_ports(20), strict=False))
@@ -167,7 +167,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 async def ask(port: int, question: Question) -> None:
-    """Sends until the door has enough, or the time is over, and reads nothing."""
+    """Sends the request without reading, until the server disconnects or the time is up."""
     with contextlib.suppress(OSError, TimeoutError):
         async with asyncio.timeout(ASKED_S):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -186,7 +186,7 @@ QUESTIONS = dict(questions())
 
 
 @pytest.mark.parametrize("name", QUESTIONS)
-def test_nobody_is_held_up_by_a_bad_question(server: Server, name: str) -> None:
+def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) -> None:
     async def everywhere() -> None:
         asked = [
             ask(port, question)
@@ -211,9 +211,9 @@ def test_nobody_is_held_up_by_a_bad_question(server: Server, name: str) -> None:
     puts, gets = p99_s(bystander.puts), p99_s(bystander.gets)
     turns = [int(each) for each in re.findall(r"held for (\d+) ms", server.log()[told:])]
     print(
-        f"{name}: {time.monotonic() - began:.1f} s, {grown:+.0f} MiB, "
-        f"others waited {puts * 1000:.0f} ms (puts), {gets * 1000:.0f} ms (gets); "
-        f"the longest turn of the loop: {max(turns, default=0)} ms"
+        f"{name}: {time.monotonic() - began:.1f} s, {grown:+.0f} MiB, others waited "
+        f"{puts * 1000:.0f} ms (puts), {gets * 1000:.0f} ms (gets); longest event loop iteration: "
+        f"{max(turns, default=0)} ms"
     )
     assert not bystander.failures
     assert grown < GROWTH_MIB
@@ -223,7 +223,7 @@ def test_nobody_is_held_up_by_a_bad_question(server: Server, name: str) -> None:
 
 
 @pytest.mark.nightly
-def test_who_falls_silent_is_sent_away(server: Server) -> None:
+def test_idle_connections_are_closed(server: Server) -> None:
     async def stays(port: int, said: bytes) -> str:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(said)

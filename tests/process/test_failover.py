@@ -1,4 +1,4 @@
-"""kill -9 of the leader under writes: nothing acknowledged is lost, writes go on within bounds."""
+"""Kills the leader under load: no acknowledged write is lost and writes resume in time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.traffic import Writers, leader_of, settled_hashes
 
 KILLS = int(os.environ.get("KVSTORE_KILLS", "3"))
 WRITES = 30
-"""Between two kills: with fewer there is too little to lose."""
+"""Minimum writes between two kills, so that there is data to lose."""
 MEDIAN_S, WORST_S = within_s(1.0), within_s(4.0)
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + 12 * KILLS)]
@@ -31,17 +31,17 @@ def test_killed_leaders_lose_no_acknowledged_write(tmp_path: Path) -> None:
                 leader = leader_of(cluster)
                 leader.kill()
                 killed = time.monotonic()
-                # An answer that was on its way may still arrive: the first 50 ms do not count.
+                # Ignore the first 50 ms, in which in-flight responses may still arrive.
                 gaps.append(writers.wait_success_after(killed + 0.05) + 0.05)
                 leader.start()
                 enough = len(writers.acked) + WRITES
-                until(lambda enough=enough: len(writers.acked) >= enough, "it is written on")
+                until(lambda enough=enough: len(writers.acked) >= enough, "writes continue")
         hashes = settled_hashes(cluster)
         assert len(set(hashes)) == 1, hashes
         with Rpc(cluster.servers[0].endpoint, timeout_s=20) as rpc:
             found = {kv.key.decode(): kv.value.decode() for kv in rpc.range("w", "x").kvs}
     lost = {key for key, value in writers.acked.items() if found.get(key) != value}
-    assert not lost, f"{len(lost)} of {len(writers.acked)} acknowledged writes are gone"
+    assert not lost, f"{len(lost)} of {len(writers.acked)} acknowledged writes are missing"
     median, worst = statistics.median(gaps), max(gaps)
     print(
         f"\n{KILLS} kills, {len(writers.acked)} writes acknowledged, none lost; "

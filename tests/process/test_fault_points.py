@@ -1,10 +1,10 @@
-"""Members that die at armed fault points: what was acknowledged is there, and nothing else.
+"""Crashes members at fault points and checks that exactly the acknowledged state survives.
 
-Most rounds are lived by members without front doors, in processes forked for them (`fault_child`):
-they cost a tenth of a second. Each takes a directory of a certain past, lives in it until the armed
-point ends it, and is compared: the offline check is clean before and after, every acknowledged
-write is there, nothing that nobody wrote, the revision has not gone back, and log and snapshots
-alone lead to the same hashes.
+Most rounds use members without API front ends in forked processes (`fault_child`), which takes
+about 0.1 s. A round copies a data directory with a given history and runs until the armed point
+kills it. It then verifies that the offline check passes before and after the restart, every
+acknowledged write is present, no unrequested value exists, the revision has not decreased, and the
+WAL and snapshots alone reproduce the same hashes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def jobs() -> Iterator[Forker]:
 
 @dataclass
 class Past:
-    """A directory to begin rounds with, what was said in it, and what a life in it passes."""
+    """A starting data directory, its history, and how often a run on it reaches each fault
+    point."""
 
     directory: Path
     history: History
@@ -64,26 +65,26 @@ Pasts = Callable[[Damage], Past]
 
 
 def nothing(_: Path) -> None:
-    """A member that never was: it begins."""
+    """No data directory yet, so the member bootstraps."""
 
 
 def lived(_: Path) -> None:
-    """Stopped in order."""
+    """A clean shutdown."""
 
 
 def lost_power(data_dir: Path) -> None:
-    """The store cannot be believed: it is built anew."""
+    """A power loss: the store cannot be trusted and is rebuilt."""
     another_boot(data_dir)
     scramble_store(data_dir)
 
 
 def torn(data_dir: Path) -> None:
-    """Half of the last write reached the disk."""
+    """A torn write: only part of the last write reached the disk."""
     tear_log(data_dir)
 
 
 def cut_short(data_dir: Path) -> None:
-    """The zeros at the end of the last segment are missing."""
+    """The preallocated zeros at the end of the last segment are missing."""
     os.truncate(newest_segment(data_dir), log_end(data_dir))
 
 
@@ -94,12 +95,12 @@ PASTS: dict[Damage, tuple[str | None, str]] = {
     torn: ("wal.before_sync=exit:22", "wal.tail_erased"),
     cut_short: ("apply.after=exit:5", "wal.refilled"),
 }
-"""What is done to the files: where the life before ends (None: there was none), and a point that
-the next start then passes."""
+"""For each starting condition: the fault that stops the previous run (None if there is no previous
+run), and a fault point that the next start must reach."""
 
 
 def make_past(jobs: Forker, where: Path, damage: Damage) -> Past:
-    """A few tries: where nothing but a hard state was written last, nothing can be torn in two."""
+    """Builds a starting directory. Retries, because a lone hard state record cannot be torn."""
     ending, sign = PASTS[damage]
     directory, trial = where / damage.__name__, where / "trial"
     for seed in range(1000, 1020):
@@ -118,19 +119,19 @@ def make_past(jobs: Forker, where: Path, damage: Damage) -> Past:
         if sign in passages:
             return Past(directory, history, passages)
         shutil.rmtree(directory)
-    raise AssertionError(f"{damage.__name__} never led to {sign}")
+    raise AssertionError(f"{damage.__name__} never reached {sign}")
 
 
 def rounds(past: Past, per_point: int, chance: random.Random) -> Iterator[tuple[str, int]]:
-    """Points and passages: the first, and others by chance."""
+    """Yields (fault point, hit number) pairs: the first hit and random later ones."""
     for name, count in past.passages.items():
-        others = range(2, max(2, count))  # The last one may not come again: batches vary.
+        others = range(2, max(2, count))  # batching varies, so skip the last hit
         chosen = chance.sample(others, min(per_point - 1, len(others)))
         yield from ((name, passage) for passage in (1, *chosen))
 
 
 def kill_and_compare(jobs: Forker, past: Past, where: Path, armed: str, seed: int) -> bool:
-    """One round; False if the point was not passed so often."""
+    """Runs one round. Returns False if the point was not reached often enough."""
     directory = where / "round"
     history = past.copy(directory)
     died = jobs.run("live", directory, faults=armed, seed=seed)
@@ -148,9 +149,9 @@ def campaign(
     again: Collection[Damage] = (),
     points: Collection[str] = faults.POINTS,
 ) -> Counter[str]:
-    """Kills at each of the points that lives after each of the pasts pass; counts them by point.
+    """Crashes at every point reached from each starting condition. Returns the kills by point.
 
-    After those not in `again`, only at points that no earlier past has led to.
+    Conditions not listed in `again` only cover points that no earlier condition reached.
     """
     began = time.monotonic()
     kills: Counter[str] = Counter()
@@ -199,14 +200,14 @@ def test_a_kill_at_one_point_of_each_kind(jobs: Forker, tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_a_kill_at_each_point_of_a_lonely_member(jobs: Forker, tmp_path: Path) -> None:
+def test_kill_at_each_point_of_a_single_member(jobs: Forker, tmp_path: Path) -> None:
     pasts = dict.fromkeys((lived, nothing, lost_power, torn, cut_short), 1)
     kills = campaign(jobs, tmp_path, pasts, again=(nothing,))
     assert set(kills) == lonely_points()
 
 
 @pytest.mark.slow
-def test_kills_at_all_points_after_all_pasts(jobs: Forker, tmp_path: Path) -> None:
+def test_kills_at_all_points_from_all_starting_conditions(jobs: Forker, tmp_path: Path) -> None:
     pasts = {nothing: 1, lived: 3, lost_power: 1, torn: 1, cut_short: 1}
     kills = campaign(jobs, tmp_path, pasts, again=PASTS)
     assert set(kills) == lonely_points()
@@ -215,7 +216,7 @@ def test_kills_at_all_points_after_all_pasts(jobs: Forker, tmp_path: Path) -> No
 
 @dataclass
 class Joining:
-    """The beginning of a round with two members: nothing but the ports they will have."""
+    """Rounds with two members, starting from a directory that holds only their ports."""
 
     jobs: Forker
     where: Path
@@ -247,10 +248,10 @@ class Joining:
 def kills_while_joining(
     jobs: Forker, where: Path, wanted: Callable[[str], bool], *, once: bool = False
 ) -> set[str]:
-    """Both members die at once; the state of the second was on its way as a snapshot.
+    """Crashes both members while the second one receives a snapshot.
 
-    At the first passage of each point, unless they die there only `once`, and at a later one. How
-    many there are depends on the time that it takes: if it was not passed so often, sooner.
+    Each point is tried at a late hit and, unless `once` is set, at its first hit. Hit counts depend
+    on timing, so a hit that is not reached is retried with a lower number.
     """
     joining = Joining(jobs, where)
     kills, killed = 0, set()
@@ -297,25 +298,25 @@ def test_kills_at_all_points_while_a_member_joins(jobs: Forker, tmp_path: Path) 
     assert len(killed) > 50
 
 
-# ---- a failing disk -------------------------------------------------------------------------
+# ---- disk errors ----
 
 
 def what_became(jobs: Forker, past: Past, where: Path, armed: str) -> tuple[str, str, int]:
-    """How a life ended in which something failed: (word, sentence, how often the point was passed).
+    """Runs with an injected I/O error and returns (outcome, error message, hits of the point).
 
-    Whatever it was, the next life, on a sound disk, finds all that was acknowledged.
+    Also verifies that the next run, on a healthy disk, has every acknowledged write.
     """
     directory = where / "round"
     history = past.copy(directory)
     outcome = jobs.run("live", directory, faults=armed, seed=77)
     assert outcome.code == 0, (armed, outcome.said[-2:])
     words = [each for each in outcome.said if each[0] in (ENDED, REFUSED, UNSTARTED, UNSTOPPED)]
-    # An operator's request may have been refused on the way to the end.
+    # A maintenance request may have been rejected before the member stopped.
     words.sort(key=lambda each: each[0] != ENDED)
     end = next((at for at, each in enumerate(outcome.said) if each[0] == ENDED), None)
     if end is not None:
         late = [each for each in outcome.said[end:] if each[0] == "ack"]
-        assert not late, "acknowledged after the end"
+        assert not late, "a write was acknowledged after the member stopped"
     history.add(outcome.said)
     Referee(jobs).settle(directory, history, 78)
     shutil.rmtree(directory)
@@ -349,7 +350,7 @@ EXPECTED: dict[str, tuple[Damage, str]] = {
     **dict.fromkeys(("bootstrap.marked", "bootstrap.store_made"), (nothing, UNSTARTED)),
     **dict.fromkeys(("bootstrap.log_created", "snapshot.read_back"), (nothing, UNSTARTED)),
 }
-"""What a member must do when an operation there fails."""
+"""The required reaction to an I/O error at each fault point."""
 
 
 @pytest.fixture(scope="module")
@@ -377,7 +378,7 @@ EACH_CHANGE = {
     ("wal.refilled", "eio"),
     ("bootstrap.log_created", "enospc"),
 }
-"""One of each past and each end."""
+"""Covers each starting condition and each outcome."""
 
 
 EACH_NIGHT = [
@@ -387,10 +388,10 @@ EACH_NIGHT = [
 
 
 @pytest.mark.parametrize(("name", "action"), EACH_NIGHT)
-def test_an_operation_that_fails(
+def test_reaction_to_an_io_error(
     jobs: Forker, pasts: Pasts, tmp_path: Path, name: str, action: str
 ) -> None:
-    """It fails once, so that whoever tried again would succeed, and believe it."""
+    """The operation fails only once, so a retry would falsely appear to succeed."""
     damage, expected = EXPECTED[name]
     word, sentence, passed = what_became(jobs, pasts(damage), tmp_path, f"{name}={action}:1")
     assert word == expected, sentence
@@ -398,4 +399,4 @@ def test_an_operation_that_fails(
     assert "restart the process" in sentence or "Free disk space" in sentence
     assert "Replace this member" not in sentence
     if word != REFUSED:
-        assert passed == 1, "it was tried again"
+        assert passed == 1, "the operation was retried"

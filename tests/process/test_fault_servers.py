@@ -1,4 +1,4 @@
-"""Whole servers on a real disk that die, fail, or lose power at known places."""
+"""Full servers on a real disk with crashes, I/O errors and power losses at fault points."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MIB = 1 << 20
 
 
 class Traffic:
-    """Threads that put values which occur once to a few keys, and note what they are told."""
+    """Threads that put unique values to a few keys and record the acknowledgments."""
 
     def __init__(self, server: Server, history: History, *, size_bytes: int, threads: int) -> None:
         self._server = server
@@ -89,17 +89,17 @@ def jobs() -> Iterator[Forker]:
 
 
 def assert_replays(jobs: Forker, server: Server, applied: int, hashed: Hashed) -> None:
-    """The log and the snapshots of a stopped server alone lead to the same hash."""
+    """Asserts that a stopped server's WAL and snapshots alone reproduce the hash."""
     shutil.rmtree(store_path(server.data_dir).parent)
     replayed = jobs.run("replay", server.data_dir, seed=applied).word("replayed")
     assert (replayed[0], replayed[1], replayed[3]) == hashed
 
 
-# ---- deaths -----------------------------------------------------------------------------------
+# ---- crashes ----
 
 
 def keep_writing(rpc: Rpc, server: Server) -> None:
-    """The traffic comes by."""
+    """Does nothing, because the background traffic reaches the fault point."""
 
 
 def defragment(rpc: Rpc, server: Server) -> None:
@@ -122,12 +122,12 @@ KILLS: list[tuple[str, Drive, int]] = [
     ("apply.after=exit:40", keep_writing, 100),
     ("swap.before_rename=exit", defragment, 100),
     ("swap.reopened=exit", defragment, 100),
-    # The log grows by more than 64 MiB, so a segment is cut and a snapshot made.
+    # The WAL grows by more than 64 MiB, which rotates a segment and triggers a snapshot.
     ("wal.segment_named=exit", keep_writing, MIB),
     ("snapshot.after_sync=exit", keep_writing, MIB),
     ("snapshot.after_rename=exit", keep_writing, MIB),
 ]
-"""What is armed, what brings the server there, and how large the values are."""
+"""The armed fault, the action that triggers it, and the value size."""
 
 
 def kill_rounds(jobs: Forker, directory: Path, kills: list[tuple[str, Drive, int]]) -> None:
@@ -141,7 +141,7 @@ def kill_rounds(jobs: Forker, directory: Path, kills: list[tuple[str, Drive, int
             enough = len(history.acked) + 12
             with Traffic(server, history, size_bytes=size_bytes, threads=3):
                 die(server, drive, lambda enough=enough: len(history.acked) >= enough)
-            assert len(history.acked) >= enough, "a round with few writes proves little"
+            assert len(history.acked) >= enough, "too few writes for a meaningful round"
             assert f"fault point: {armed}" in server.log(), armed
             assert_clean(server)
             server.variables = {}
@@ -157,7 +157,7 @@ def kill_rounds(jobs: Forker, directory: Path, kills: list[tuple[str, Drive, int
 
 
 def die(server: Server, drive: Drive, warm: Callable[[], bool]) -> None:
-    """Brings the server to the point once it is `warm`; returns when it is dead."""
+    """Triggers the fault once `warm` returns true, and waits for the server to exit."""
     with Rpc(server.endpoint, timeout_s=20) as rpc:
         while server.running and not warm():
             time.sleep(0.01)
@@ -177,12 +177,12 @@ def test_servers_that_die_at_more_fault_points(jobs: Forker, tmp_path: Path) -> 
     kill_rounds(jobs, tmp_path, KILLS[4:])
 
 
-# ---- failing disks ------------------------------------------------------------------------------
+# ---- disk errors ----
 
 
 @pytest.mark.parametrize("action", ["eio", "enospc"])
-def test_a_sync_that_fails_once_ends_the_server(jobs: Forker, tmp_path: Path, action: str) -> None:
-    """A second sync would succeed, as it does after a real failure, with the data gone."""
+def test_single_failed_sync_stops_the_server(jobs: Forker, tmp_path: Path, action: str) -> None:
+    """A second sync would succeed even though the data is lost, as after a real failure."""
     history = History()
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
@@ -206,7 +206,7 @@ def test_a_sync_that_fails_once_ends_the_server(jobs: Forker, tmp_path: Path, ac
         assert_replays(jobs, server, applied, hashed)
 
 
-def test_a_point_that_does_not_exist_is_refused(tmp_path: Path) -> None:
+def test_unknown_fault_point_is_rejected(tmp_path: Path) -> None:
     server = make_cluster(tmp_path).servers[0]
     server.variables = {VARIABLE: "wal.after_writ=exit"}
     server.start(wait=False)
@@ -215,13 +215,13 @@ def test_a_point_that_does_not_exist_is_refused(tmp_path: Path) -> None:
     assert not server.data_dir.exists()
 
 
-# ---- lost power ---------------------------------------------------------------------------------
+# ---- power loss ----
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_a_store_of_a_gigabyte_is_rebuilt_after_a_power_loss(tmp_path: Path) -> None:
-    """Prints how long it took."""
+    """Prints the recovery time."""
     if shutil.disk_usage(tmp_path).free < 12 << 30:
         pytest.skip("needs 12 GiB of free disk")
     flags = ("--quota-backend-bytes=8589934592", "--snapshot-count=100")
@@ -232,7 +232,7 @@ def test_a_store_of_a_gigabyte_is_rebuilt_after_a_power_loss(tmp_path: Path) -> 
         wait_for_quiet_snapshots(server)
         with Rpc(server.endpoint, timeout_s=120) as rpc:
             for number in range(200):
-                rpc.put(f"late/{number}", "behind the snapshot")
+                rpc.put(f"late/{number}", "after the snapshot")
             size_bytes = rpc.status().dbSize
             hashed = hash_of(rpc)
         print(f"\n{size_bytes / MIB:.0f} MiB stored in {time.monotonic() - began:.0f} s")
@@ -250,7 +250,7 @@ def test_a_store_of_a_gigabyte_is_rebuilt_after_a_power_loss(tmp_path: Path) -> 
         image = max((server.data_dir / "member" / "snap").glob("*.kvs")).stat().st_size
         print(
             f"ready {plain_s:.1f} s after kill -9; {rebuilt_s:.1f} s after a power loss, from a "
-            f"snapshot of {image / MIB:.0f} MiB and the log behind it"
+            f"snapshot of {image / MIB:.0f} MiB and the subsequent log"
         )
         assert server.stop(60) == 0
         assert_clean(server)
@@ -258,7 +258,7 @@ def test_a_store_of_a_gigabyte_is_rebuilt_after_a_power_loss(tmp_path: Path) -> 
 
 
 def fill(cluster: Cluster, total_bytes: int) -> None:
-    """Values of 20 KB in transactions of 50, by a few threads."""
+    """Writes 20 KB values in transactions of 50 from several threads."""
     value, together = 20_000, 50
     rounds = total_bytes // (value * together)
 
@@ -283,28 +283,28 @@ def fill(cluster: Cluster, total_bytes: int) -> None:
 
 
 def wait_for_quiet_snapshots(server: Server) -> None:
-    """Until the snapshot that the growth asked for is made, and no other is being made."""
+    """Waits until no snapshot has been in progress for three seconds."""
     directory = server.data_dir / "member" / "snap"
     deadline = time.monotonic() + 120
     quiet_since = time.monotonic()
     while time.monotonic() - quiet_since < 3:
-        assert time.monotonic() < deadline, "no end of snapshots"
+        assert time.monotonic() < deadline, "snapshots are still being written"
         if list(directory.glob("*.tmp")):
             quiet_since = time.monotonic()
         time.sleep(0.1)
 
 
 def drop_caches() -> None:
-    """As a machine that was off has none; only root can."""
+    """Drops the page cache, as a reboot would. Requires root."""
     subprocess.run(["sync"], check=True)
     try:
         Path("/proc/sys/vm/drop_caches").write_text("3\n")
     except OSError as error:
-        print(f"the page cache stays: {error}")
+        print(f"cannot drop the page cache: {error}")
 
 
 def timed_start(server: Server) -> float:
-    """Seconds from the start of the process until it answers that it is healthy."""
+    """Starts the server and returns the seconds until it is healthy."""
     began = time.monotonic()
     server.start(wait=False)
     server.wait_ready(300)

@@ -1,4 +1,4 @@
-"""Clients that connect and do nothing more cannot take the files that a member needs."""
+"""Idle client connections cannot exhaust the file descriptors that a member needs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 
 
 def limited(files: int) -> tuple[str, ...]:
-    """Runs a command that may open so many files."""
+    """Returns a server command with the given open file limit."""
     limit = f"resource.setrlimit(resource.RLIMIT_NOFILE, ({files}, {files}))"
     code = f"import os, resource, sys; {limit}; os.execv(sys.argv[1], sys.argv[1:])"
     return (sys.executable, "-c", code, *KVSTORE)
@@ -34,7 +34,7 @@ def limited(files: int) -> tuple[str, ...]:
 
 @contextlib.contextmanager
 def idle(port: int, count: int) -> Iterator[int]:
-    """Clients at as many addresses that say hello, and wait; how many of them may stay."""
+    """Opens idle connections from distinct addresses and yields how many the server keeps."""
     with contextlib.ExitStack() as opened:
         clients = []
         for number in range(count):
@@ -53,7 +53,7 @@ def idle(port: int, count: int) -> Iterator[int]:
 
 
 def stays(client: socket.socket) -> bool:
-    """Whether a connection was not ended."""
+    """Returns whether the connection is still open."""
     try:
         return bool(client.recv(1, socket.MSG_DONTWAIT))
     except BlockingIOError:
@@ -68,7 +68,7 @@ def health(server: Server) -> dict[str, str]:
         return found
 
 
-def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
+def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None:
     client, peer, http, dns, consul = free_ports(5)
     doors = {"dns": dns, "consul": consul}
     server = Server(
@@ -82,20 +82,20 @@ def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
         assert health(server) == {"health": "true", "reason": ""}
         with contextlib.ExitStack() as opened:
             rpc = opened.enter_context(Rpc(server.endpoint, timeout_s=30))
-            rpc.call("KV", "Put", rpc_pb2.PutRequest(key=b"k"))  # It is connected.
+            rpc.call("KV", "Put", rpc_pb2.PutRequest(key=b"k"))  # establish the connection
             stayed, *_ = [opened.enter_context(idle(at, 150)) for at in (client, dns, consul, peer)]
             assert 20 < stayed < 100
             told = health(server)
             assert told["health"] == "true"
             assert "TOO MANY OPEN FILES" in told["reason"]
-            # More than a file of the log holds.
+            # Write more than one WAL segment.
             for number in range(70):
                 request = rpc_pb2.PutRequest(key=b"%d" % (number % 4), value=b"v" * 1_000_000)
                 rpc.call("KV", "Put", request)
             assert len(list((server.data_dir / "member/wal").glob("*.wal"))) > 1
             assert server.running
         refusals = [line for line in server.log().splitlines() if "too many open files" in line]
-        assert 1 <= len(refusals) <= 4, "one for each kind of port, not for each connection"
+        assert 1 <= len(refusals) <= 4, "logged once per listener type, not per connection"
         with idle(client, 10) as stayed:
             assert stayed == 10
         assert health(server)["reason"] == ""
@@ -103,7 +103,7 @@ def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
         server.kill()
 
 
-def test_a_member_that_could_serve_nobody_does_not_start(tmp_path: Path) -> None:
+def test_member_does_not_start_with_too_low_a_file_limit(tmp_path: Path) -> None:
     done = subprocess.run(
         [*limited(40), f"--data-dir={tmp_path / 'data'}"],
         capture_output=True, text=True, env=environment(), timeout=within_s(20),

@@ -1,4 +1,4 @@
-"""Flags that change what a server does: each is given to a real process and seen to work."""
+"""Verifies on a real process that each behavior-changing flag takes effect."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def compacted(rpc: Rpc, revision: int) -> bool:
     return False
 
 
-def test_limits_of_requests(tmp_path: Path) -> None:
+def test_request_limits(tmp_path: Path) -> None:
     with server(tmp_path, "--max-request-bytes=2000", "--max-txn-ops=200") as rpc:
         rpc.put("k", "v" * 1900)
         refused(lambda: rpc.put("k", "v" * 2100), errors.REQUEST_TOO_LARGE)
@@ -85,17 +85,17 @@ def test_quota(tmp_path: Path, given: int, shown: int) -> None:
             fill()
 
 
-def test_history_older_than_the_retention_goes(tmp_path: Path) -> None:
+def test_history_older_than_the_retention_is_compacted(tmp_path: Path) -> None:
     with server(tmp_path, "--auto-compaction-retention=1s") as rpc:
         first = rpc.put("k", "1").header.revision
         replaced = time.monotonic()
         rpc.put("k", "2")
         until(lambda: compacted(rpc, first))
-        assert time.monotonic() - replaced > 1, "before its time"
+        assert time.monotonic() - replaced > 1, "compacted too early"
         assert rpc.get("k") == b"2"
 
 
-def test_a_quiet_watch_hears_how_far_it_is(tmp_path: Path) -> None:
+def test_idle_watch_receives_progress_notifications(tmp_path: Path) -> None:
     with server(tmp_path, "--watch-progress-notify-interval=200ms") as rpc:
         revision = rpc.put("k", "v").header.revision
         create = rpc_pb2.WatchCreateRequest(key=b"quiet", progress_notify=True)
@@ -112,7 +112,7 @@ def test_a_quiet_watch_hears_how_far_it_is(tmp_path: Path) -> None:
         answers.cancel()
 
 
-def test_one_of_three_goes_on_alone(tmp_path: Path) -> None:
+def test_force_new_cluster_recovers_from_one_of_three_members(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
             rpc.put("k", "v")
@@ -131,12 +131,14 @@ def test_one_of_three_goes_on_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("strict", [True, False])
-def test_a_change_of_members_that_loses_quorum(tmp_path: Path, strict: bool) -> None:
+def test_strict_reconfig_check_rejects_a_change_without_quorum(
+    tmp_path: Path, strict: bool
+) -> None:
     flag = f"--strict-reconfig-check={str(strict).lower()}"
     request = rpc_pb2.MemberAddRequest(peerURLs=["http://127.0.0.1:9"])
     with make_cluster(tmp_path, size=2, extra=[flag]) as cluster:
         cluster.servers[1].kill()
         with Rpc(cluster.servers[0].endpoint) as rpc, pytest.raises(grpc.RpcError) as caught:
             rpc.call("Cluster", "MemberAdd", request)
-    # Without the check it is taken, but nobody can decide it any more.
+    # Without the check the change is proposed, but it cannot be committed.
     assert (caught.value.details() == errors.UNHEALTHY.message) is strict

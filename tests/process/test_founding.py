@@ -1,4 +1,4 @@
-"""Real members that come with an empty disk, or with --force-new-cluster, beside others."""
+"""Cluster bootstrap, and members that start with an empty disk or --force-new-cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 
 def asked(server: Server, page: str) -> tuple[int, str]:
-    """Status and text of a page; 0 while nobody answers."""
+    """Returns the status and body of an HTTP endpoint, or status 0 if it is unreachable."""
     try:
         with urllib.request.urlopen(f"{server.http}/{page}", timeout=5) as answer:
             return answer.status, answer.read().decode()
@@ -33,18 +33,18 @@ def asked(server: Server, page: str) -> tuple[int, str]:
 
 
 def members(server: Server) -> list[Any]:
-    """As this member has them."""
+    """Returns this member's local view of the membership."""
     with Rpc(server.endpoint) as rpc:
         request = rpc_pb2.MemberListRequest(linearizable=False)
         return list(rpc.call("Cluster", "MemberList", request).members)
 
 
 def all_have_run(cluster: Cluster) -> bool:
-    """Every member knows that of every other."""
+    """Returns whether every member knows that every other member has started."""
     return all(member.clientURLs for server in cluster.servers for member in members(server))
 
 
-def test_a_founder_that_waits_lives_and_says_for_whom(tmp_path: Path) -> None:
+def test_waiting_initial_member_is_live_and_names_the_missing_peers(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path, size=3)
     first, second, third = cluster.servers
     try:
@@ -73,8 +73,8 @@ def test_a_founder_that_waits_lives_and_says_for_whom(tmp_path: Path) -> None:
         cluster.close()
 
 
-def test_a_lost_disk_and_a_power_cut_lose_nothing(tmp_path: Path) -> None:
-    """The disk of one member is lost, another one lags, and the third comes back last."""
+def test_disk_loss_plus_power_loss_loses_no_write(tmp_path: Path) -> None:
+    """One member loses its disk, another one lags, and the up-to-date member returns last."""
     with make_cluster(tmp_path, size=3) as cluster:
         until(lambda: all_have_run(cluster))
         leader = leader_of(cluster)
@@ -98,7 +98,7 @@ def test_a_lost_disk_and_a_power_cut_lose_nothing(tmp_path: Path) -> None:
             assert rpc.get("k") == b"acknowledged"
 
 
-def test_force_new_cluster_left_in_the_flags_makes_no_second_cluster(tmp_path: Path) -> None:
+def test_leftover_force_new_cluster_flag_does_not_split_the_cluster(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
         first, second, _ = cluster.servers
         with Rpc(second.endpoint) as rpc:
@@ -114,7 +114,7 @@ def test_force_new_cluster_left_in_the_flags_makes_no_second_cluster(tmp_path: P
 
 
 @pytest.mark.parametrize("old", [(0,), pytest.param((1, 2), marks=pytest.mark.nightly)])
-def test_founders_of_the_version_before_stand_beside_new_ones(
+def test_bootstrap_with_members_of_the_previous_version(
     tmp_path: Path, old: tuple[int, ...]
 ) -> None:
     sources = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")

@@ -1,4 +1,4 @@
-"""The example of examples/gateway."""
+"""Runs examples/gateway."""
 
 from __future__ import annotations
 

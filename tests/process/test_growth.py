@@ -1,6 +1,6 @@
-"""What must not grow with the number of keys: ten million beside one million.
+"""Costs that must not grow with the key count: ten million keys compared with one million.
 
-KVSTORE_KEYS sets another number; `pytest -s` prints the figures.
+KVSTORE_KEYS overrides the count, and `pytest -s` prints the measurements.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 KEYS: Final = int(os.environ.get("KVSTORE_KEYS", "10_000_000"))
 MOST: Final = {
-    # However many there are, with the count of all.
+    # Independent of the key count, even though the response includes the total.
     "page, ms": 5.0,
-    # The same number of removals, in ten times as many pages.
+    # The same number of deletions, spread over ten times as many pages.
     "compaction after 5,000 puts, s: times": 6.0,
     "backup of a GB, s: times": 2.0,
     "start after a kill, s: times": 2.0,

@@ -1,4 +1,4 @@
-"""Disks that neither work nor fail: the others lead, clients turn to them, and the process ends."""
+"""Hung disks: leadership moves, clients fail over, and the process can still exit."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def refusal(rpc: Rpc, key: str = "more") -> EtcdError | None:
 
 
 def leader_of(cluster: Cluster, rpc: Rpc) -> Server:
-    """Whom this member follows."""
+    """Returns the leader according to the member behind `rpc`."""
     found: list[Server] = []
 
     def look() -> bool:
@@ -79,7 +79,7 @@ def page(server: Server, path: str) -> tuple[int, str]:
         return answer.code, answer.read().decode()
 
 
-def test_the_others_lead_while_the_disk_of_the_leader_hangs(tmp_path: Path) -> None:
+def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3) as cluster, ExitStack() as stack:
         with Rpc(cluster.servers[0].endpoint) as any_member:
             any_member.put("before", "x")
@@ -92,13 +92,13 @@ def test_the_others_lead_while_the_disk_of_the_leader_hangs(tmp_path: Path) -> N
         rpc = stack.enter_context(Rpc(hung.endpoint))
         hangs = hang(hung)
         began = time.monotonic()
-        one.put("at the others", "x")
-        until(lambda: leader_of(cluster, one) is not hung, "somebody else leads")
-        print(f"another leads after {time.monotonic() - began:.1f} s")
-        until(lambda: refusal(rpc) == errors.DISK_HANGS, "its clients are sent away")
+        one.put("via another member", "x")
+        until(lambda: leader_of(cluster, one) is not hung, "another member is the leader")
+        print(f"new leader after {time.monotonic() - began:.1f} s")
+        until(lambda: refusal(rpc) == errors.DISK_HANGS, "the member rejects clients")
         for number in range(20):
             assert refusal(two, f"k{number}") is None
-        # Whoever looks is told; nobody gains by a restart.
+        # The member reports the problem, but stays live because a restart would not help.
         problem = errors.DISK_HANGS.message
         assert list(rpc.status().errors) == [problem]
         assert json.loads(page(hung, "/health")[1])["reason"] == problem
@@ -107,12 +107,12 @@ def test_the_others_lead_while_the_disk_of_the_leader_hangs(tmp_path: Path) -> N
         assert "\nkvstore_disk_hangs 1" in page(hung, "/metrics")[1]
         assert rpc.get("before", serializable=True) == b"x"
         hangs.unlink()
-        until(lambda: refusal(rpc) is None, "it takes part again")
+        until(lambda: refusal(rpc) is None, "the member serves again")
         assert rpc.get("k19") == b"x"
         assert leader_of(cluster, one) is not hung
 
 
-def test_it_ends_in_time_and_loses_nothing(tmp_path: Path) -> None:
+def test_shutdown_with_a_hung_disk_is_timely_and_loses_nothing(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 1) as cluster:
         [server] = cluster.servers
         with Rpc(server.endpoint, timeout_s=2) as rpc:
@@ -128,8 +128,8 @@ def test_it_ends_in_time_and_loses_nothing(tmp_path: Path) -> None:
             assert rpc.range("k", "l", count_only=True).count == 20
 
 
-def test_a_loop_that_the_disk_holds_ends_the_process(tmp_path: Path) -> None:
-    """Its clients would stay connected to somebody who never answers."""
+def test_blocked_event_loop_terminates_the_process(tmp_path: Path) -> None:
+    """Otherwise clients would stay connected to a member that never responds."""
     with cluster_of(tmp_path, 3, PATIENCE="4") as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
             rpc.put("before", "x")
@@ -139,24 +139,24 @@ def test_a_loop_that_the_disk_holds_ends_the_process(tmp_path: Path) -> None:
         assert "the event loop is blocked" in hung.log()
         other = next(server for server in cluster.servers if server is not hung)
         with Rpc(other.endpoint) as rpc:
-            until(lambda: refusal(rpc) is None, "the others go on")
+            until(lambda: refusal(rpc) is None, "the remaining members accept writes")
 
 
-def test_a_start_that_hangs_can_be_stopped(tmp_path: Path) -> None:
+def test_hung_startup_can_be_stopped(tmp_path: Path) -> None:
     [server] = make_cluster(tmp_path, argv=SERVER).servers
     server.variables = {"HANG": str(flag(server)), "PATIENCE": "2"}
     hang(server)
     server.start(wait=False)
     try:
-        until(lambda: "new cluster" in server.log(), "it makes its files")
+        until(lambda: "new cluster" in server.log(), "the member starts creating its files")
         assert server.stop() == ExitCode.DISK_FAILED
         assert "shutdown timed out" in server.log()
     finally:
         server.kill()
 
 
-def test_it_ends_though_nobody_takes_its_log(tmp_path: Path) -> None:
-    """As where the log's own disk hangs: the thread that writes it never comes back."""
+def test_shutdown_completes_when_log_output_blocks(tmp_path: Path) -> None:
+    """Simulates a hung log disk, where the logging thread never returns."""
     [server] = make_cluster(tmp_path).servers
     flags = [
         f"--data-dir={server.data_dir}",

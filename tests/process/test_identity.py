@@ -1,4 +1,4 @@
-"""Real members sign for services, and programs believe it: openssl, Python, a real Envoy."""
+"""Real members issue service certificates that openssl, Python and Envoy accept."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def obtained(endpoints: str, service: str, directory: Path) -> IdentityFiles:
-    """New files, as an agent gets them."""
+    """Obtains new identity files, as an agent does."""
 
     async def obtain() -> IdentityFiles:
         async with AsyncClient(endpoints) as client:
@@ -53,7 +53,7 @@ def obtained(endpoints: str, service: str, directory: Path) -> IdentityFiles:
 
 
 def command(*argv: str) -> str:
-    """What a command of ours says."""
+    """Runs a `kvstore` command and returns its output."""
     words = [sys.executable, "-m", "kvstore.cli.main", *argv]
     done = subprocess.run(words, capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == 0, done.stderr
@@ -61,9 +61,9 @@ def command(*argv: str) -> str:
 
 
 def context(files: IdentityFiles, *, server: bool) -> ssl.SSLContext:
-    """TLS of a service that talks to others of the mesh alone."""
+    """Returns the TLS context of a service that communicates only within the mesh."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-    made.check_hostname = False  # it has a name, and no host
+    made.check_hostname = False  # the certificate has a SPIFFE ID, not a host name
     made.verify_mode = ssl.CERT_REQUIRED
     made.load_cert_chain(files.certificate, files.key)
     made.load_verify_locations(files.authorities)
@@ -75,7 +75,7 @@ def names(certificate: Any) -> Any:
 
 
 def shake_hands(client: IdentityFiles, server: IdentityFiles) -> tuple[Any, Any]:
-    """The names that each sees of the other one."""
+    """Performs a handshake and returns the names that each side sees for its peer."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     one = context(client, server=False).wrap_bio(to_client, to_server)
     other = context(server, server=True).wrap_bio(to_server, to_client, server_side=True)
@@ -88,7 +88,7 @@ def shake_hands(client: IdentityFiles, server: IdentityFiles) -> tuple[Any, Any]
     return names(one.getpeercert()), names(other.getpeercert())
 
 
-def test_any_member_signs_for_services(cluster: Cluster, tmp_path: Path) -> None:
+def test_any_member_issues_service_certificates(cluster: Cluster, tmp_path: Path) -> None:
     first, second, third = cluster.servers
     order = IdentityFiles(tmp_path / "order")
     to = f"--endpoints={second.endpoint}"
@@ -114,7 +114,7 @@ def test_any_member_signs_for_services(cluster: Cluster, tmp_path: Path) -> None
     assert shake_hands(renewed, cart) == seen
 
 
-def test_envoy_takes_new_certificates_without_a_restart(cluster: Cluster, tmp_path: Path) -> None:
+def test_envoy_reloads_certificates_without_a_restart(cluster: Cluster, tmp_path: Path) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     from tests.support.envoys import Envoy
 
@@ -129,7 +129,7 @@ def test_envoy_takes_new_certificates_without_a_restart(cluster: Cluster, tmp_pa
     envoy = Envoy(tmp_path, Member, told, node="shop/order/1")
 
     def shown() -> int:
-        """The serial number of what Envoy shows to a new caller."""
+        """Returns the serial number of the certificate that Envoy presents."""
         with (
             socket.create_connection(("127.0.0.1", port), 5) as plain,
             context(cart, server=False).wrap_socket(plain) as tls,
@@ -146,12 +146,12 @@ def test_envoy_takes_new_certificates_without_a_restart(cluster: Cluster, tmp_pa
         assert shown() == before
         obtained(cluster.endpoints, "order", order.directory)
         assert current() != before
-        until(lambda: shown() == current(), "Envoy shows the new certificate")
+        until(lambda: shown() == current(), "Envoy presents the new certificate")
     finally:
         envoy.stop()
 
 
-def test_the_authoritys_key_is_nowhere_in_clear(cluster: Cluster, tmp_path: Path) -> None:
+def test_ca_key_is_never_stored_in_plaintext(cluster: Cluster, tmp_path: Path) -> None:
     own = Authority(tmp_path / "own", "services")
     own.file.with_suffix(".key").write_bytes(private_pem(own._key))
     to = f"--endpoints={cluster.endpoints}"

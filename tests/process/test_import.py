@@ -1,4 +1,4 @@
-"""`kvstore service import`: what Consul and Eureka have is here, too, until it has moved over."""
+"""`kvstore service import` mirrors Consul and Eureka instances until they have migrated."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def command(cluster: Cluster, *words: str) -> list[str]:
 
 
 async def run(cluster: Cluster, *words: str, code: int = 0, **variables: str) -> tuple[str, str]:
-    """Output and remarks of one command, while the fakes go on serving."""
+    """Runs a command asynchronously, so the fakes keep serving. Returns stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
         *command(cluster, *words),
         stdout=asyncio.subprocess.PIPE,
@@ -59,7 +59,7 @@ async def run(cluster: Cluster, *words: str, code: int = 0, **variables: str) ->
 
 @asynccontextmanager
 async def following(cluster: Cluster, *words: str) -> AsyncIterator[Any]:
-    """A command that goes on; it is ended by Ctrl-C."""
+    """Runs the command with `--follow` for the duration of the block."""
     process = await asyncio.create_subprocess_exec(
         *command(cluster, "--follow", *words),
         stdout=asyncio.subprocess.PIPE,
@@ -89,7 +89,7 @@ async def statuses(client: AsyncClient, service: str) -> list[Status]:
     return [each.status for each in await found(client, service)]
 
 
-def test_consul_once(cluster: Cluster) -> None:
+def test_one_time_import_from_consul(cluster: Cluster) -> None:
     async def go() -> None:
         async with FakeConsul("secret").running() as consul, AsyncClient(cluster.endpoints) as here:
             await consul.register("web-1", "web", Tags=["v1"], Meta={"zone": "a"})
@@ -117,7 +117,7 @@ def test_consul_once(cluster: Cluster) -> None:
 
             _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="secret")
             assert err == "1 left out, 3 unchanged\n"
-            # Without a token Consul shows an empty catalog: that is no reason to remove anything.
+            # Without a token Consul returns an empty catalog, which must not remove anything.
             _, err = await run(cluster, *source)
             assert err == "3 kept\n"
             _, err = await run(cluster, *source, CONSUL_HTTP_TOKEN="wrong", code=2)
@@ -131,7 +131,7 @@ def test_consul_once(cluster: Cluster) -> None:
     asyncio.run(go())
 
 
-def test_consuls_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None:
+def test_consul_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None:
     async def go() -> None:
         async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
             source = ("--from=consul", consul.url, "--keys")
@@ -145,7 +145,7 @@ def test_consuls_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None
             assert json.loads(note.value) == {"Flags": 2**64 - 1}
 
             await here.put("/consul/kv/app/a", "changed here")
-            await here.put("/consul/kv/app/c", "3")  # which takes the flags away
+            await here.put("/consul/kv/app/c", "3")  # this clears the flags
             out, err = await run(cluster, *source)
             assert [line.split()[:2] for line in out.splitlines()] == [
                 ["differs", "app/a"],
@@ -156,7 +156,7 @@ def test_consuls_keys_are_copied_and_never_overwritten(cluster: Cluster) -> None
     asyncio.run(go())
 
 
-def test_consul_followed_until_a_program_has_moved(cluster: Cluster) -> None:
+def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) -> None:
     async def go() -> None:
         async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
             for number in (1, 2, 3):
@@ -168,15 +168,16 @@ def test_consul_followed_until_a_program_has_moved(cluster: Cluster) -> None:
                 async def is_down() -> bool:
                     return Status.DOWN in await statuses(here, "pay")
 
-                await until(is_down, "a status comes over")
+                await until(is_down, "the status change is imported")
                 await consul.deregister("pay-1")
 
                 async def is_gone() -> bool:
                     return len(await found(here, "pay")) == 2
 
-                await until(is_gone, "a removal comes over")
+                await until(is_gone, "the removal is imported")
 
-                # The second program registers here, under its id; the third by another way.
+                # The second application registers here with the same ID, the third with a different
+                # one.
                 two = next(each for each in await found(here, "pay") if "pay-2" in each.id)
                 own = await here.registry.register(
                     "pay", id=two.id, address=two.address, port=8080, ttl=30
@@ -187,7 +188,7 @@ def test_consul_followed_until_a_program_has_moved(cluster: Cluster) -> None:
                 async def has_moved() -> bool:
                     return {each.id for each in await found(here, "pay")} == {two.id, "x"}
 
-                await until(has_moved, "the copy of the third goes")
+                await until(has_moved, "the imported copy of the third is removed")
                 consul.away = True
                 await consul.find("pay-2", "critical")
                 remark = (await process.stderr.readline()).decode()
@@ -203,7 +204,7 @@ def test_consul_followed_until_a_program_has_moved(cluster: Cluster) -> None:
     asyncio.run(go())
 
 
-def test_eureka_followed_through_its_restart(cluster: Cluster) -> None:
+def test_eureka_sync_survives_a_eureka_restart(cluster: Cluster) -> None:
     async def go() -> None:
         plans: list[Plan] = []
         async with (
@@ -224,27 +225,29 @@ def test_eureka_followed_through_its_restart(cluster: Cluster) -> None:
                 async def is_out() -> bool:
                     return Status.OUT_OF_SERVICE in await statuses(here, "shop")
 
-                await until(is_out, "a status comes over")
+                await until(is_out, "the status change is imported")
                 eureka.remove("10.0.0.1:shop:1")
 
                 async def is_gone() -> bool:
                     return await statuses(here, "shop") == [Status.UP]
 
-                await until(is_gone, "a removal comes over")
+                await until(is_gone, "the removal is imported")
                 eureka.forget()
                 asked = len(eureka.asked)
 
                 async def was_asked() -> bool:
                     return len(eureka.asked) > asked + 6
 
-                await until(was_asked, "the empty list is seen")
-                assert await statuses(here, "shop") == [Status.UP], "it is given time to come back"
+                await until(was_asked, "the importer has polled the empty list")
+                assert await statuses(here, "shop") == [Status.UP], (
+                    "instances get a grace period to re-register"
+                )
                 now[0] = 100.0
 
                 async def is_empty() -> bool:
                     return not await found(here, "shop")
 
-                await until(is_empty, "it does not come back")
+                await until(is_empty, "the instance is removed after the grace period")
             finally:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
@@ -257,8 +260,8 @@ def test_eureka_followed_through_its_restart(cluster: Cluster) -> None:
     asyncio.run(go())
 
 
-def test_our_own_doors_are_copied_and_taken_over(cluster: Cluster, tmp_path: Path) -> None:
-    """They answer as the real servers do, so this is the whole way of a program that moves."""
+def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: Path) -> None:
+    """These APIs behave like the real servers, so this covers a complete migration."""
     old_consul, new_consul, old_eureka = free_ports(3)
     old = make_cluster(
         tmp_path / "old",
@@ -299,12 +302,12 @@ def test_our_own_doors_are_copied_and_taken_over(cluster: Cluster, tmp_path: Pat
                 assert b"no imported instances remain" in err
             source = ("--from=eureka", f"127.0.0.1:{old_eureka}")
             out, _ = await run(new, *source)
-            assert out.startswith("moved "), "it is the same program, whichever way it is seen"
+            assert out.startswith("moved "), "the instance is recognized through either API"
 
     with old, new:
         for each in (*old.servers, *new.servers):
-            # The doors of other registries open a moment after it is healthy.
-            quiet.until(lambda each=each: READY_LINE in each.log(), "its doors are open")
+            # The Consul and Eureka listeners open shortly after the member is healthy.
+            quiet.until(lambda each=each: READY_LINE in each.log(), "all listeners are open")
         asyncio.run(go())
 
 
@@ -319,7 +322,9 @@ def test_our_own_doors_are_copied_and_taken_over(cluster: Cluster, tmp_path: Pat
         (("--clean", "--follow"), "--clean cannot be combined"),
     ],
 )
-def test_wrong_command_lines(cluster: Cluster, words: tuple[str, ...], sentence: str) -> None:
+def test_invalid_arguments_are_rejected(
+    cluster: Cluster, words: tuple[str, ...], sentence: str
+) -> None:
     _, err = asyncio.run(run(cluster, *words, code=128))
     assert sentence in err
     assert "secret" not in err

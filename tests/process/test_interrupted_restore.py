@@ -1,4 +1,4 @@
-"""What `snapshot restore` and `snapshot status` leave behind when a signal stops them."""
+"""Cleanup when a signal interrupts `snapshot restore` or `snapshot status`."""
 
 from __future__ import annotations
 

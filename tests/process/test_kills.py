@@ -1,4 +1,4 @@
-"""Kills and power losses of a lonely member: what was acknowledged is there, files are whole."""
+"""Kills and power losses of a single member lose no acknowledged write and corrupt no file."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(60 + 6 * KILLS)]
 
 
 def check(server: Server) -> subprocess.CompletedProcess[str]:
-    """The offline check of the data directory."""
+    """Runs the offline check of the data directory."""
     return subprocess.run(
         [*KVSTORE[:-1], "check", "--data-dir", str(server.data_dir)],
         capture_output=True,
@@ -47,7 +47,7 @@ def pairs(server: Server) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_a_lonely_member_killed_again_and_again(tmp_path: Path) -> None:
+def test_single_member_survives_repeated_kills(tmp_path: Path) -> None:
     chance = random.Random(3)
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
@@ -62,7 +62,7 @@ def test_a_lonely_member_killed_again_and_again(tmp_path: Path) -> None:
         found = pairs(server)
         lost = [key for key, value in writers.acked.items() if found.get(key) != value]
         assert len(writers.acked) > 20 * KILLS
-        assert not lost, f"{len(lost)} of {len(writers.acked)} acknowledged writes are gone"
+        assert not lost, f"{len(lost)} of {len(writers.acked)} acknowledged writes are missing"
         print(f"\n{KILLS} kills, {len(writers.acked)} writes acknowledged, none lost")
         assert server.stop() == 0
         assert_clean(server)
@@ -128,7 +128,7 @@ def test_power_loss_rebuilds_the_store(tmp_path: Path, damage: Callable[[Server]
 
 
 def test_power_loss_after_snapshots_and_compaction(tmp_path: Path) -> None:
-    """The rebuilt store comes from a snapshot file and the log behind it."""
+    """The store is rebuilt from a snapshot file and the subsequent log."""
     with make_cluster(tmp_path, extra=("--snapshot-count=50",)) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
@@ -150,8 +150,8 @@ def test_power_loss_after_snapshots_and_compaction(tmp_path: Path) -> None:
         assert (after.hash, after.compact_revision) == (before.hash, before.compact_revision)
 
 
-def test_a_damaged_store_of_this_boot_ends_the_member_and_is_rebuilt(tmp_path: Path) -> None:
-    """Bit rot: every value has a checksum; what does not fit is never served."""
+def test_corrupt_store_stops_the_member_and_is_rebuilt(tmp_path: Path) -> None:
+    """Bit rot: a value whose checksum does not match is never served."""
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
@@ -162,7 +162,7 @@ def test_a_damaged_store_of_this_boot_ends_the_member_and_is_rebuilt(tmp_path: P
         data = bytearray(store(server).read_bytes())
         at = data.rindex(b"v123v123v123")
         data[at] ^= 0x20
-        # LMDB keeps old copies of pages: all of them.
+        # LMDB keeps old copies of pages, so corrupt all of them.
         while (at := data.rfind(b"v123v123v123", 0, at)) >= 0:
             data[at] ^= 0x20
         store(server).write_bytes(data)

@@ -1,4 +1,4 @@
-"""`kvstore agent kubernetes`: pods in the registry, and instances of the registry for pods."""
+"""`kvstore agent kubernetes` registers pods and publishes registry instances to Kubernetes."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def instance(service: str, id: str, address: str, namespace: str = "shop") -> In
 
 @asynccontextmanager
 async def agent(cluster: Cluster, api: FakeKubernetes, *words: str) -> AsyncIterator[Path]:
-    """The agent as a process, and its log."""
+    """Runs the agent process and yields the path of its log."""
     file = Path(cluster.servers[0].directory) / f"kubeconfig-{time.monotonic_ns()}"
     user = {"name": "u", "user": {"token": "secret"}}
     file.write_text(
@@ -115,7 +115,7 @@ async def found(client: AsyncClient, service: str) -> dict[str, Status]:
 
 
 @on_loop
-async def test_pods_are_instances_for_as_long_as_they_are_ready(cluster: Cluster) -> None:
+async def test_pods_are_registered_while_they_are_ready(cluster: Cluster) -> None:
     api = FakeKubernetes()
     async with api.running(), AsyncClient(cluster.endpoints.split(",")) as client:
         for name in ("cart", "hidden", "other"):
@@ -143,23 +143,25 @@ async def test_pods_are_instances_for_as_long_as_they_are_ready(cluster: Cluster
             await api.put("endpointslices", "cart-x", slice_of("cart", *both))
             await until(lambda: has(cart_1=Status.DRAINING, cart_2=Status.UP), "one drains")
 
-            # Whatever the API server does, nothing is removed until it says so.
+            # An API server outage must not remove any instance.
             api.away = True
             await api.forget()
-            await until(lambda: "keeping all imported instances" in log.read_text(), "it is said")
+            await until(
+                lambda: "keeping all imported instances" in log.read_text(), "the outage is logged"
+            )
             assert len(await found(client, "cart")) == 2
             api.away = False
             await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-2", "10.1.0.2")))
-            await until(lambda: has(cart_2=Status.UP), "it has read everything anew")
-        assert len(await found(client, "cart")) == 1, "the agent's end changes nothing"
+            await until(lambda: has(cart_2=Status.UP), "the agent has listed everything again")
+        assert len(await found(client, "cart")) == 1, "instances remain after the agent exits"
 
 
 @on_loop
-async def test_pods_call_what_is_registered_elsewhere(cluster: Cluster) -> None:
+async def test_registry_instances_are_published_as_endpoint_slices(cluster: Cluster) -> None:
     api = FakeKubernetes()
 
     def published() -> dict[str, list[str]]:
-        """The addresses that are ready, by their service."""
+        """Returns the ready addresses by service."""
         ready: dict[str, list[str]] = {}
         for each in api.named("endpointslices").values():
             name = each["metadata"]["labels"]["kubernetes.io/service-name"]
@@ -185,20 +187,22 @@ async def test_pods_call_what_is_registered_elsewhere(cluster: Cluster) -> None:
 
             await registry.drain("payment", "p1", namespace="shop")
             await until(lambda: published() == {"payment": ["10.2.0.2"]}, "one drains")
-            # What came from here is registered, and never comes back as a slice of ours.
+            # Pods imported from this cluster are never published back to it.
             await api.put("services", "cart", SERVICE)
             await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-1", "10.1.0.1")))
             await until(lambda: found(client, "cart"), "a pod is registered")
         await registry.deregister("payment", "p1", namespace="shop")
         await registry.deregister("payment", "p2", namespace="shop")
         async with agent(cluster, api, "--publish=shop"):
-            await until(lambda: "payment" not in api.named("services"), "nothing is left of it")
+            await until(
+                lambda: "payment" not in api.named("services"), "the published Service is deleted"
+            )
         assert set(api.named("services")) == {"taken", "cart"}
         assert set(api.named("endpointslices")) == {"cart-x"}
 
 
 @on_loop
-async def test_it_outlives_the_registry_and_says_which_namespace_is_missing(
+async def test_agent_survives_a_registry_outage_and_reports_a_missing_namespace(
     cluster: Cluster,
 ) -> None:
     api = FakeKubernetes()
@@ -210,7 +214,12 @@ async def test_it_outlives_the_registry_and_says_which_namespace_is_missing(
         await api.put("endpointslices", "cart-x", slice_of("cart", pod("cart-1", "10.1.0.1")))
         await asyncio.to_thread(server.stop)
         async with agent(cluster, api, "--register=shop", "--publish=elsewhere") as log:
-            await until(lambda: "registry request failed" in log.read_text(), "it is away")
+            await until(
+                lambda: "registry request failed" in log.read_text(), "the outage is logged"
+            )
             await asyncio.to_thread(server.start)
-            await until(lambda: found(client, "cart"), "the agent goes on")
-            await until(lambda: 'namespaces "elsewhere" not found' in log.read_text(), "it is said")
+            await until(lambda: found(client, "cart"), "the agent recovers")
+            await until(
+                lambda: 'namespaces "elsewhere" not found' in log.read_text(),
+                "the missing namespace is logged",
+            )

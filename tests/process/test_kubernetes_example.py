@@ -1,4 +1,4 @@
-"""examples/kubernetes without Kubernetes: its members run here, and its agent's command is one."""
+"""Tests examples/kubernetes without Kubernetes: runs the members and parses the agent command."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PEERS = "kvstore-members.kvstore.svc"
 
 
 def documents(name: str) -> dict[str, Any]:
-    """The documents of an example, by kind."""
+    """Returns the resources of an example manifest, by kind."""
     text = (ROOT / "examples" / "kubernetes" / name).read_text()
     return {each["kind"]: each for each in yaml.safe_load_all(text)}
 
@@ -47,7 +47,7 @@ def test_the_members_start_and_pass_their_probes(tmp_path: Path) -> None:
     )
 
     def here(word: str, pod: str) -> str:
-        """An argument as it is for this pod, but on this machine."""
+        """Adapts a pod's argument to the local host."""
         word = word.replace("$(POD)", pod).replace("/var/lib/kvstore", str(tmp_path / pod))
         for (name, port), free in ports.items():
             word = word.replace(f"{name}.{PEERS}:{port}", f"localhost:{free}")
@@ -78,7 +78,7 @@ def test_the_members_start_and_pass_their_probes(tmp_path: Path) -> None:
         assert kvstore(where, f"--cacert={tmp_path}/tls/ca.crt", "put", "k", "v") == "OK\n"
 
 
-def test_the_agents_command_is_understood() -> None:
+def test_agent_command_line_is_valid() -> None:
     told = documents("agent.yaml")["Deployment"]
     (container,) = told["spec"]["template"]["spec"]["containers"]
     context = click.Context(cli, **cli.context_settings)

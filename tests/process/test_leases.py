@@ -1,4 +1,4 @@
-"""Leases on a real cluster: on time, through every member, across leaders, a thousand at once."""
+"""Leases on a real cluster: timely expiry, every member, leader changes and mass expiry."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.doors.grpc.client import Bidi, Client, create, op_put
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 LATE_S = within_s(1.5)
-"""A lease may outlive its TTL by this much (etcd: half a second and a commit)."""
+"""Maximum delay of an expiry (in etcd: half a second plus a commit)."""
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def test_expiry_is_on_time_for_watchers_of_every_member(clients: list[Client]) -
         assert [(e.type, e.kv.key) for e in events] == [(1, b"exp/%d" % i) for i in range(3)]
         assert len({e.kv.mod_revision for e in events}) == 1
         now = time.monotonic()
-        assert now - granted > 1.9 - (granted - began), "before its time"
+        assert now - granted > 1.9 - (granted - began), "expired too early"
         assert now - granted < 2 + LATE_S, "late"
     assert clients[2].range(b"exp/", b"exp0").count == 0
     assert clients[2].time_to_live(lease.ID).TTL == -1
@@ -106,7 +106,7 @@ def test_keep_alives_through_every_member(clients: list[Client]) -> None:
         assert raised.value.details() == errors.LEASE_NOT_FOUND.message
 
 
-def test_a_lease_outlives_its_leader(cluster: Cluster, clients: list[Client]) -> None:
+def test_lease_survives_a_leader_failure(cluster: Cluster, clients: list[Client]) -> None:
     leader = leader_of(cluster)
     others = [c for c, s in zip(clients, cluster.servers, strict=True) if s is not leader]
     lease = others[0].grant(4).ID
@@ -130,8 +130,8 @@ def test_a_lease_outlives_its_leader(cluster: Cluster, clients: list[Client]) ->
         if serializable_count(others[1], b"outlive") == 0:
             gone_at = time.monotonic()
         time.sleep(0.2)
-    assert gone_at, "the lease of the old leader never ended"
-    # The new leader gives it its whole TTL again; it may not end before the old one's.
+    assert gone_at, "the old leader's lease never expired"
+    # The new leader resets the TTL, so the lease must not expire before its original deadline.
     assert gone_at - renewed > 3 - 0.1
     assert gone_at - renewed < 4 + 4 + LATE_S
     assert answered >= 5
@@ -144,7 +144,7 @@ def serializable_count(client: Client, key: bytes) -> int:
     return count
 
 
-def test_a_thousand_leases_end_together(cluster: Cluster, clients: list[Client]) -> None:
+def test_a_thousand_leases_expire_together(cluster: Cluster, clients: list[Client]) -> None:
     leader = leader_of(cluster)
     stream = watching(clients[1], b"many/")
 
@@ -153,7 +153,7 @@ def test_a_thousand_leases_end_together(cluster: Cluster, clients: list[Client])
             grant = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
             put = channel.unary_unary("/etcdserverpb.KV/Put")
 
-            # Few enough at a time that a lease does not end before it has its key.
+            # Limit concurrency so that no lease expires before its key is attached.
             together = asyncio.Semaphore(100)
 
             async def one(number: int) -> None:
@@ -185,7 +185,7 @@ def test_a_thousand_leases_end_together(cluster: Cluster, clients: list[Client])
     print(f"granted in {done - began:.2f} s; all gone {took:.2f} s after the last grant")
     assert put == 1000
     assert len(set(deleted)) == 1000
-    # One revision each, as separate revocations.
+    # Each lease is revoked in its own revision.
     assert revisions == sorted(set(revisions))
     assert took < 3 + LATE_S + 1.5
     assert clients[0].range(b"many/", b"many0").count == 0
@@ -193,8 +193,10 @@ def test_a_thousand_leases_end_together(cluster: Cluster, clients: list[Client])
 
 
 @pytest.mark.slow
-def test_a_paused_leader_does_not_end_leases_early(cluster: Cluster, clients: list[Client]) -> None:
-    """SIGSTOP for longer than the TTL, while another member keeps the lease alive."""
+def test_paused_leader_does_not_expire_leases_early(
+    cluster: Cluster, clients: list[Client]
+) -> None:
+    """The leader is suspended for longer than the TTL while another member renews the lease."""
     leader = leader_of(cluster)
     others = [c for c, s in zip(clients, cluster.servers, strict=True) if s is not leader]
     lease = others[0].grant(3).ID
@@ -214,7 +216,7 @@ def test_a_paused_leader_does_not_end_leases_early(cluster: Cluster, clients: li
     finally:
         leader.signal(signal.SIGCONT)
     assert renewals > 3
-    # The old leader wakes up with the lease's deadline long past; it must not act on it.
+    # The old leader resumes long after its deadline for the lease and must not act on it.
     for _ in range(8):
         assert keep_alive(stream, lease) == 3
         time.sleep(0.2)
@@ -224,7 +226,7 @@ def test_a_paused_leader_does_not_end_leases_early(cluster: Cluster, clients: li
 
 
 @pytest.mark.slow
-def test_leases_survive_a_restart_of_everything(tmp_path: Path) -> None:
+def test_leases_survive_a_full_restart(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server: Server = cluster.servers[0]
         with grpc.insecure_channel(server.endpoint) as channel:

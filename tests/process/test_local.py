@@ -1,4 +1,4 @@
-"""`kvstore local` as people use it: the lines it prints, Ctrl-C, another start, taken ports."""
+"""`kvstore local`: its output, Ctrl-C, restarts and port conflicts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 ROOT = Path(__file__).resolve().parents[2]
-# Below the ports of other tests; a cluster takes 24.
+# Below the ports of other tests. A cluster needs 24.
 BASE = 7_000 + os.getpid() % 100 * 24
 
 
@@ -44,7 +44,7 @@ def children(pid: int) -> list[int]:
 
 
 class Running:
-    """A local cluster that has said that it is ready."""
+    """A local cluster that has reported ready."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
@@ -60,7 +60,7 @@ class Running:
         self.endpoints = found.group(1).split(",")
 
     def members(self) -> list[int]:
-        """Process ids of the members."""
+        """Returns the PIDs of the members."""
         return children(self.process.pid)
 
     def stop(self, number: int = signal.SIGINT) -> str:
@@ -97,7 +97,7 @@ def alive(pid: int) -> bool:
     return state != "Z"
 
 
-def test_three_nodes_ctrl_c_and_again(tmp_path: Path) -> None:
+def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
     with local(tmp_path, f"--base-port={BASE}") as running:
         assert len(running.endpoints) == 3
         assert any("3 members are ready" in line for line in running.lines)
@@ -118,18 +118,18 @@ def test_three_nodes_ctrl_c_and_again(tmp_path: Path) -> None:
         for endpoint in running.endpoints:
             with Rpc(endpoint) as rpc:
                 assert rpc.range("kept/", "kept0", count_only=True).count == 3
-        # One member's death is told, and the others go on.
+        # A member's exit is reported, and the others continue.
         os.kill(pids[0], signal.SIGKILL)
         assert running.process.stdout is not None
         told = next(line for line in running.process.stdout if "has exited" in line)
         assert "SIGKILL" in told
         assert "2 of 3 go on" in told
-        # A supervisor that is killed leaves nobody behind.
+        # Killing the supervisor terminates all members.
         running.process.kill()
         assert gone(pids, 20), "members outlive their supervisor"
 
 
-def test_taken_ports_get_a_sentence(tmp_path: Path) -> None:
+def test_port_conflicts_are_reported(tmp_path: Path) -> None:
     base = BASE + 2
     with socket.create_server(("127.0.0.1", base + 1)):
         process = start(tmp_path / "a", f"--base-port={base}")
@@ -171,7 +171,7 @@ def test_ctrl_c_before_it_is_ready(tmp_path: Path) -> None:
         assert running.process.returncode == 0
 
 
-@pytest.mark.fresh  # as people start it
+@pytest.mark.fresh  # as a user would start it
 def test_with_tls_the_printed_commands_work(tmp_path: Path) -> None:
     with local(tmp_path, "--tls", "--nodes=1", f"--base-port={BASE + 18}") as running:
         (put,) = (line for line in running.lines if line.endswith(" put greeting hello"))

@@ -1,4 +1,4 @@
-"""What memory no longer holds of the log is read back from its files, by real processes."""
+"""Real members read log entries that are no longer in memory back from the WAL."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIMITED = (
     "-c",
     f"import os, resource, sys; {_LIMIT}; os.execv(sys.argv[1], sys.argv[1:])",
 )
-"""Runs a command that may have no more memory of its own; mapped files do not count."""
+"""Command prefix that limits private memory. Mapped files do not count toward the limit."""
 
 
 def fill(server: Server, count: int, value_bytes: int, name: str = "k") -> None:
@@ -34,7 +34,7 @@ def fill(server: Server, count: int, value_bytes: int, name: str = "k") -> None:
             )
 
 
-def test_a_long_lost_member_is_sent_the_log_while_others_write(tmp_path: Path) -> None:
+def test_lagging_member_catches_up_from_the_wal_under_load(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3, extra=("--snapshot-catchup-entries=10",)) as cluster:
         leader = leader_of(cluster)
         lost = next(server for server in cluster.servers if server is not leader)
@@ -48,7 +48,7 @@ def test_a_long_lost_member_is_sent_the_log_while_others_write(tmp_path: Path) -
         assert "sending snapshot" not in "".join(server.log() for server in cluster.servers)
 
 
-def test_a_new_member_takes_one_snapshot_while_others_write(tmp_path: Path) -> None:
+def test_new_member_needs_only_one_snapshot_under_load(tmp_path: Path) -> None:
     with make_cluster(tmp_path, extra=("--snapshot-catchup-entries=10",)) as cluster:
         (first,) = cluster.servers
         fill(first, 300, 50_000)
@@ -78,7 +78,7 @@ def test_a_new_member_takes_one_snapshot_while_others_write(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_a_member_starts_with_a_log_larger_than_its_memory(tmp_path: Path) -> None:
-    """Its store is not to be believed, so all of the log is applied once more."""
+    """The store is not trusted, so the entire log is applied again."""
     with make_cluster(tmp_path, extra=("--snapshot-count=1000000",)) as cluster:
         (server,) = cluster.servers
         fill(server, 800, 1_000_000)

@@ -1,4 +1,4 @@
-"""Clients with a user on a real cluster: what runs goes on through new tokens and passwords."""
+"""Authenticated clients on a real cluster keep working across token and password changes."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from tests.support.quiet import until, within_s
 from tests.support.servers import Cluster, make_cluster
 
 TTL_S = 10
-"""A busy machine may take seconds for a new password."""
+"""A password change can take seconds on a busy host."""
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """With the users root, al and bo; most may do everything with keys."""
+    """A cluster with several users, most of which have full access to all keys."""
     flags = ("--bcrypt-cost=4", "--auth-token-ttl=1", "--host-whitelist=127.0.0.1")
     with make_cluster(tmp_path_factory.mktemp("logins"), extra=flags) as cluster:
         with Client(cluster.endpoints) as client:
@@ -61,7 +61,7 @@ def root(cluster: Cluster) -> Iterator[Client]:
 
 
 def statuses(watch: RegistryWatch) -> list[Status]:
-    """What the next update says of instances."""
+    """Returns the instance statuses in the next update."""
     update = watch.get(0.1)
     if update is None:
         return []
@@ -70,7 +70,7 @@ def statuses(watch: RegistryWatch) -> list[Status]:
 
 
 def check_renewed(root: Client, lease_id: int) -> None:
-    """A lease of TTL_S lives, and somebody goes on keeping it alive."""
+    """Asserts that a lease of TTL_S exists and is still being renewed."""
 
     def left_s() -> int:
         times = root.call(operations.lease_time_to_live(lease_id))
@@ -78,10 +78,10 @@ def check_renewed(root: Client, lease_id: int) -> None:
         return times.ttl_s
 
     until(lambda: left_s() < TTL_S - 1, "time passes")
-    until(lambda: left_s() >= TTL_S - 1, "it has its whole time again")
+    until(lambda: left_s() >= TTL_S - 1, "the lease is renewed")
 
 
-def test_threads_live_through_a_new_password_and_a_restart(
+def test_blocking_client_survives_a_password_change_and_a_restart(
     cluster: Cluster, root: Client, tmp_path: Path
 ) -> None:
     secret = tmp_path / "password"
@@ -110,15 +110,15 @@ def test_threads_live_through_a_new_password_and_a_restart(
             check_renewed(root, lease.id)
             assert not lease.lost
             assert held.held
-            until(lambda: registration.last_error is None, "the registry hears of it")
+            until(lambda: registration.last_error is None, "the registration succeeds again")
             registration.set_status(Status.DEGRADED)
-            until(lambda: Status.DEGRADED in statuses(seen), "the watch tells of it")
+            until(lambda: Status.DEGRADED in statuses(seen), "the watch reports the status")
         registration.close()
         held.release()
         lease.revoke()
 
 
-def test_tasks_live_through_a_new_password(cluster: Cluster, root: Client) -> None:
+def test_async_client_survives_a_password_change(cluster: Cluster, root: Client) -> None:
     async def live() -> None:
         async with AsyncClient(cluster.endpoints, user="bo", password="first") as client:
             lease = await client.lease(TTL_S)
@@ -135,9 +135,7 @@ def test_tasks_live_through_a_new_password(cluster: Cluster, root: Client) -> No
     asyncio.run(live())
 
 
-def test_an_agent_lives_through_a_new_password(
-    cluster: Cluster, root: Client, tmp_path: Path
-) -> None:
+def test_agent_survives_a_password_change(cluster: Cluster, root: Client, tmp_path: Path) -> None:
     secret, config = tmp_path / "password", tmp_path / "services.yaml"
     secret.write_text("first\n")
     config.write_text(
@@ -149,11 +147,11 @@ def test_an_agent_lives_through_a_new_password(
         agent = subprocess.Popen([*command, "agent", "run", "--config", config], stderr=log)
     try:
         find = partial(root.registry.get_instances, "db")
-        until(lambda: find().instances, "the agent has registered it")
+        until(lambda: find().instances, "the instance is registered")
         root.call(users.user_passwd("di", "second"))
-        until(lambda: b"authentication failed" in log_of(tmp_path), "the agent is refused")
+        until(lambda: b"authentication failed" in log_of(tmp_path), "the agent is rejected")
         secret.write_text("second\n")
-        until(lambda: b"is available again" in log_of(tmp_path), "the agent is heard again")
+        until(lambda: b"is available again" in log_of(tmp_path), "the agent is authenticated again")
         agent.terminate()
         assert agent.wait(within_s(10)) == 0
         assert not find().instances
@@ -166,7 +164,7 @@ def log_of(directory: Path) -> bytes:
     return (directory / "log").read_bytes()
 
 
-def test_a_lasting_token_is_its_user_until_it_is_revoked(cluster: Cluster, root: Client) -> None:
+def test_long_lived_token_acts_as_its_user_until_revoked(cluster: Cluster, root: Client) -> None:
     secret = root.call(users.token_create("probe", "cy"))
     assert root.call(users.token_list()) == (("probe", "cy"),)
     with Client(cluster.endpoints, token=secret) as client:
@@ -179,7 +177,7 @@ def test_a_lasting_token_is_its_user_until_it_is_revoked(cluster: Cluster, root:
             client.call(users.user_get("cy"))
 
 
-def test_pages_ask_for_a_known_host_and_for_no_user(cluster: Cluster) -> None:
+def test_health_endpoints_require_an_allowed_host_but_no_user(cluster: Cluster) -> None:
     server = cluster.servers[0]
     connection = http.client.HTTPConnection("127.0.0.1", server.client_port, timeout=30)
     for path in ("/health", "/livez", "/readyz", "/metrics", "/version"):
@@ -189,7 +187,7 @@ def test_pages_ask_for_a_known_host_and_for_no_user(cluster: Cluster) -> None:
             answer.read()
             assert answer.status == status, (path, host)
     connection.close()
-    # Browsers speak no gRPC, so its clients may call a member by any name.
+    # Browsers cannot send gRPC, so gRPC clients may use any host name.
     named = (("grpc.default_authority", "evil.example"),)
     with grpc.insecure_channel(server.endpoint, options=named) as channel:
         channel.unary_unary("/etcdserverpb.Auth/AuthStatus")(b"", timeout=30)
@@ -203,7 +201,7 @@ def test_pages_ask_for_a_known_host_and_for_no_user(cluster: Cluster) -> None:
         ("--user=root:first user list -w table", 4, "table not supported as output format"),
     ],
 )
-def test_commands_that_are_refused_end_with_etcdctls_codes(
+def test_rejected_commands_use_etcdctl_exit_codes(
     cluster: Cluster, words: str, code: int, said: str
 ) -> None:
     command = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={cluster.endpoints}"]
@@ -213,8 +211,8 @@ def test_commands_that_are_refused_end_with_etcdctls_codes(
 
 
 @pytest.mark.fresh
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems keep the command line")
-def test_passwords_of_the_command_line_are_not_seen_by_others(cluster: Cluster) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux allows rewriting the command line")
+def test_passwords_are_hidden_from_the_process_list(cluster: Cluster) -> None:
     command = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={cluster.endpoints}"]
     tail = ("--command-timeout=60s", "lease", "keep-alive", "7")
     for words in (
@@ -222,14 +220,14 @@ def test_passwords_of_the_command_line_are_not_seen_by_others(cluster: Cluster) 
         ("--user=al", "--password", "hidden"),
         ("--token=hidden",),
     ):
-        # The member is stopped, so the command is still there to be looked at.
+        # Suspend the member so that the command stays alive for inspection.
         cluster.servers[0].signal(signal.SIGSTOP)
         process = subprocess.Popen(
             [*command, *words, *tail], stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
         line = Path(f"/proc/{process.pid}/cmdline")
         try:
-            until(partial(_has, line, b"xxxxxx\0"), "the secret is wiped")
+            until(partial(_has, line, b"xxxxxx\0"), "the secret is overwritten")
             assert not _has(line, b"hidden")
             assert _has(line, b"keep-alive")
         finally:

@@ -1,7 +1,7 @@
-"""What is in memory of a file and not on its disk: lost while the machine runs on.
+"""Loss of unsynced page cache contents without a reboot.
 
-The disks are files of this machine, mounted where no other process sees it. That takes the rights
-of root, and a kernel with loop devices.
+The disks are local image files, mounted in a private mount namespace. This requires root and a
+kernel with loop devices.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def send_to_disk():
 
 
 def on_a_disk(directory: Path, size: str, script: str) -> str:
-    """What a Python program prints that runs beside a disk of this size, with room for 8 MB."""
+    """Runs a script with a disk of the given size, backed by only 8 MB, and returns its output."""
     if not all(map(shutil.which, ("unshare", "mkfs.ext4"))):
         pytest.skip("needs unshare and mkfs.ext4")
     done = subprocess.run(
@@ -72,13 +72,13 @@ def on_a_disk(directory: Path, size: str, script: str) -> str:
         env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
     )
     if not (directory / "mounted").exists():
-        pytest.skip(f"no disk can be mounted here: {done.stderr.strip()}")
+        pytest.skip(f"cannot mount a disk here: {done.stderr.strip()}")
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_a_disk_that_was_away_is_another_cache(tmp_path: Path) -> None:
-    """Also under the same name, and although file and boot are the same."""
+def test_remounted_disk_has_a_different_cache_id(tmp_path: Path) -> None:
+    """The ID changes even though the path, the file and the boot are the same."""
     said = on_a_disk(
         tmp_path,
         "6M",
@@ -95,7 +95,7 @@ print(all(names), names[0] == names[1], len(set(names)))
     assert said == "True True 4\n"
 
 
-def test_a_running_store_notices_that_its_disk_refuses_pages(tmp_path: Path) -> None:
+def test_open_store_detects_failed_writeback(tmp_path: Path) -> None:
     said = on_a_disk(
         tmp_path,
         "100M",
@@ -114,7 +114,7 @@ for attempt in store.check_written, lambda: store.copy_to(Path("copy")):
     assert said.count("is corrupt in its on-disk pages: a write failed") == 2
 
 
-def test_what_was_refused_after_a_kill_is_told_once_at_the_next_start(tmp_path: Path) -> None:
+def test_failed_writeback_after_a_kill_is_reported_once_at_the_next_start(tmp_path: Path) -> None:
     said = on_a_disk(
         tmp_path,
         "100M",

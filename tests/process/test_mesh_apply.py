@@ -1,4 +1,4 @@
-"""Two people apply a folder of policies at once, at different members of a real cluster."""
+"""Two users concurrently apply a directory of policies through different members."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DOCUMENTS = 20
 
 
 def folder(path: Path, location: str) -> Path:
-    """The same documents for everybody, but for one field in each."""
+    """Writes a set of resources that differs between users in one field each."""
     path.mkdir()
     for half in range(2):
         documents = [
@@ -35,7 +35,7 @@ def begin(endpoint: str, *argv: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
-def test_what_two_people_apply_at_once_is_never_mixed(tmp_path: Path) -> None:
+def test_concurrent_applies_are_atomic(tmp_path: Path) -> None:
     places = ("MESH_INTERNAL", "MESH_EXTERNAL")
     folders = [folder(tmp_path / place, place) for place in places]
     with make_cluster(tmp_path / "data", size=3) as cluster:
@@ -56,9 +56,9 @@ def test_what_two_people_apply_at_once_is_never_mixed(tmp_path: Path) -> None:
         printed, _ = begin(third.endpoint, "get", "se", "-w", "json").communicate(timeout=60)
         found = [each["spec"]["location"] for each in json.loads(printed)["items"]]
         assert len(found) == DOCUMENTS
-        assert len(set(found)) == 1, "half of one, half of the other"
+        assert len(set(found)) == 1, "the two applies were mixed"
         assert found[0] in done
-        # The second time nothing changes, at whichever member.
+        # Applying again changes nothing, through any member.
         again = begin(first.endpoint, "apply", "-f", str(tmp_path / found[0]))
         printed, _ = again.communicate(timeout=60)
         assert printed.count(" unchanged\n") == DOCUMENTS

@@ -1,4 +1,4 @@
-"""The example of examples/mesh, but for the wait for new certificates."""
+"""Runs examples/mesh, without the wait for certificate rotation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every metric of etcd is exported, or the manual says why it is not."""
+"""Every etcd metric is either exported or documented as unsupported."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.servers import make_cluster
 pytestmark = pytest.mark.process
 
 
-def test_names_of_etcd_are_there_or_explained(tmp_path: Path) -> None:
+def test_etcd_metrics_are_exported_or_documented(tmp_path: Path) -> None:
     known = (ROOT / "tests/data/etcd_metrics.txt").read_text().splitlines()[1:]
     manual = (ROOT / "docs/how-to/monitoring.md").read_text()
     explained = set(re.findall(r"^    ([a-z_]+)$", manual, re.MULTILINE))

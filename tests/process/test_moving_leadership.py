@@ -1,5 +1,8 @@
-"""Members are restarted and leadership is moved under writes: no client that knows all members sees
-a failure, no write is lost or done twice, and none waits for long."""
+"""Restarts and leadership transfers under load.
+
+No client that knows all members sees a failure or a long delay, and no write is lost or applied
+twice.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def test_moving_the_leader_fails_no_write(tmp_path: Path) -> None:
         writers.judge(cluster)
 
 
-def test_a_member_that_stops_without_a_leader_says_what_was_not_carried_out(
+def test_leaderless_member_reports_unapplied_writes_at_shutdown(
     tmp_path: Path,
 ) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
@@ -58,7 +61,7 @@ def test_a_member_that_stops_without_a_leader_says_what_was_not_carried_out(
         for server in others:
             server.kill()
         with Rpc(last.endpoint, timeout_s=20) as rpc:
-            until(lambda: not rpc.status().leader, "it misses the leader")
+            until(lambda: not rpc.status().leader, "the member has no leader")
             begun = r'grpc_server_started_total{[^}]*"Put"[^}]*}'
             before = metric(last.http, begun)
             call = rpc.channel.unary_unary(
@@ -66,7 +69,7 @@ def test_a_member_that_stops_without_a_leader_says_what_was_not_carried_out(
                 request_serializer=rpc_pb2.PutRequest.SerializeToString,
                 response_deserializer=rpc_pb2.PutResponse.FromString,
             ).future(rpc_pb2.PutRequest(key=b"k"), timeout=20)
-            until(lambda: metric(last.http, begun) > before, "the member has the put")
+            until(lambda: metric(last.http, begun) > before, "the member has received the put")
             assert last.stop() == 0
             assert call.code() is grpc.StatusCode.UNAVAILABLE
             assert call.details() == errors.NO_LEADER.message

@@ -1,12 +1,13 @@
-"""Real processes under a nemesis: kills, pauses, partitions, bad links, damage, replacement.
+"""Fault injection on real processes: kills, pauses, partitions, bad links, corruption, replacement.
 
-A few rounds of each run always. The campaign takes its counts from the environment:
+A few rounds of each kind always run. The long campaign reads its counts from the environment:
 
     KVSTORE_ROUNDS_KILL=300 KVSTORE_ROUNDS_PAUSE=100 pytest -m slow tests/process/test_nemesis.py
 
-Each round is traffic, a fault, and traffic again; then both linearizability checkers, every watch,
-and the members' hashes are looked at. At the end the offline check reads every directory.
-KVSTORE_SEED chooses who is struck, and when; the clock is real, so no run repeats exactly.
+Each round runs traffic before, during and after a fault, then verifies the history with both
+linearizability checkers and checks every watch and the members' hashes. Finally the offline check
+reads every data directory. KVSTORE_SEED selects the victims and the timing, but the clock is real,
+so runs are not exactly reproducible.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def test_partitions_a_pause_and_a_bad_link(tmp_path: Path) -> None:
     total = campaign.run("partition", rounds, tmp_path, seed=SEED)
     assert total["rounds"] == len(rounds)
     for fired in ("one-way partition", "swallowed", "pause", "flipped"):
-        assert total[fired], f"{fired}: has not happened"
+        assert total[fired], f"{fired}: was not injected"
 
 
 CAMPAIGNS = {
@@ -57,7 +58,7 @@ CAMPAIGNS = {
     "links": (BAD_LINKS, len(BAD_LINKS)),
     "replace": (REPLACEMENTS, len(REPLACEMENTS)),
 }
-"""How many rounds, if the environment does not ask for more."""
+"""The faults and the default number of rounds of each campaign."""
 
 
 @pytest.mark.slow

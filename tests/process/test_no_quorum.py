@@ -1,4 +1,4 @@
-"""Without a quorum: what must fail fails in time, what can be served is, and all is well after."""
+"""Without a quorum, requests fail in time, local reads work, and the cluster recovers later."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FAMILY = {
 
 
 def failing(server: Server, call: Callable[[Client], Any]) -> tuple[str, float]:
-    """The message that a call fails with, and after how long."""
+    """Returns the error message of a failing call and how long it took."""
     with grpc.insecure_channel(server.endpoint) as channel:
         began = time.monotonic()
         try:
@@ -40,7 +40,7 @@ def failing(server: Server, call: Callable[[Client], Any]) -> tuple[str, float]:
         except grpc.RpcError as error:
             assert error.code() is grpc.StatusCode.UNAVAILABLE, error
             return error.details() or "", time.monotonic() - began
-    raise AssertionError("it succeeded without a quorum")
+    raise AssertionError("the call succeeded without a quorum")
 
 
 CALLS: dict[str, Callable[[Client], Any]] = {
@@ -60,10 +60,10 @@ def _put() -> rpc_pb2.RequestOp:
 
 
 @pytest.mark.parametrize("stop", ["killed", "stopped"])
-def test_one_of_three_is_left(tmp_path: Path, stop: str) -> None:
+def test_one_of_three_members_remains(tmp_path: Path, stop: str) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
         leader = leader_of(cluster)
-        # The leader stays in one case, a follower in the other.
+        # The remaining member is the leader in one case and a follower in the other.
         left = leader if stop == "stopped" else next(s for s in cluster.servers if s is not leader)
         gone = [server for server in cluster.servers if server is not left]
         with Rpc(left.endpoint) as rpc, grpc.insecure_channel(left.endpoint) as channel:
@@ -78,7 +78,7 @@ def test_one_of_three_is_left(tmp_path: Path, stop: str) -> None:
                     server.signal(signal.SIGSTOP)
             with concurrent.futures.ThreadPoolExecutor(16) as pool:
                 outcomes = {name: pool.submit(failing, left, call) for name, call in CALLS.items()}
-                # Meanwhile the local state is served, and the member says what is wrong.
+                # Meanwhile the member serves its local state and reports the problem.
                 for _ in range(5):
                     assert rpc.range("k", serializable=True).kvs[0].value == b"v"
                     time.sleep(0.2)

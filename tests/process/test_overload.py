@@ -1,7 +1,7 @@
-"""Overload: clients that ask for more than they read. Memory stays bounded, others are served.
+"""Clients that request more than they read: memory stays bounded and others are still served.
 
-Each test overloads a real member over its own HTTP/2 server by raw connections, looks at the
-memory of the process while the load stands, and has a client beside it that puts all the time.
+Each test overloads a real member's HTTP/2 server through raw connections and measures the process's
+memory under that load, while another client puts continuously.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ LARGE = 1_000_000
 
 @pytest.fixture
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A member with 4 MB under `big/`; it is fresh, so that memory is what this test made it."""
+    """A new member with 4 MB under `big/`, so that memory use reflects only this test."""
     directory = tmp_path_factory.mktemp("overload")
     with make_cluster(directory) as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
@@ -50,7 +50,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def overloaded(server: Server, most_mib: int, *, puts_p99_s: float = 1.0) -> Iterator[None]:
-    """What is done within may cost so much memory, and must not be in others' way."""
+    """Asserts that the block stays within `most_mib` of growth and does not delay other clients."""
     before = anonymous_mib(server)
     with Bystander(server.endpoint) as bystander:
         yield
@@ -70,7 +70,7 @@ def overloaded(server: Server, most_mib: int, *, puts_p99_s: float = 1.0) -> Ite
 
 
 def encoded(path: str) -> bytes:
-    """A header block that leaves the table alone, so that it may be sent any number of times."""
+    """Returns a header block that does not use the HPACK table and can therefore be repeated."""
     with_table = [(name.encode(), value.encode()) for name, value in request_headers(path=path)]
     return b"".join(
         b"\0" + bytes([len(name)]) + name + bytes([len(value)]) + value
@@ -79,7 +79,8 @@ def encoded(path: str) -> bytes:
 
 
 def calls(path: str, request: bytes, first: int, number: int) -> bytes:
-    """So many unary calls, from stream `first` on; the request fits into one frame."""
+    """Encodes `number` unary calls starting at stream `first`. The request must fit in one
+    frame."""
     block, body = encoded(path), message(request)
     return b"".join(
         frame(frames.HEADERS, frames.END_HEADERS, stream_id, block)
@@ -89,7 +90,8 @@ def calls(path: str, request: bytes, first: int, number: int) -> bytes:
 
 
 def statuses(raw: Raw, number: int) -> Counter[str]:
-    """How the next `number` calls to end were answered: error texts, empty for success."""
+    """Counts the error messages of the next `number` completed calls. Success is the empty
+    string."""
     ends: Counter[str] = Counter()
     while ends.total() < number:
         kind, flags, _, payload = raw.next(frames.RST_STREAM, frames.PING, frames.WINDOW_UPDATE)
@@ -101,8 +103,8 @@ def statuses(raw: Raw, number: int) -> Counter[str]:
 
 
 @pytest.mark.nightly
-def test_ten_thousand_large_answers_that_have_no_window(server: Server) -> None:
-    """10 GB asked for in 1 MB of requests, all before the first answer is there."""
+def test_ten_thousand_large_responses_without_a_flow_control_window(server: Server) -> None:
+    """1 MB of requests for 10 GB of responses, all sent before the first response."""
     request = rpc_pb2.RangeRequest(key=b"big/0").SerializeToString()
     with Raw(f"127.0.0.1:{server.client_port}", SHUT, timeout=60) as raw:
         with overloaded(server, 450):
@@ -110,14 +112,14 @@ def test_ten_thousand_large_answers_that_have_no_window(server: Server) -> None:
             ends = statuses(raw, 9_800)
         assert set(ends) == {TOO_MANY}
         raw.widen(0, 2**30)
-        raw.send(frames.settings(WIDE))  # the client reads at last: what was kept is sent
+        raw.send(frames.settings(WIDE))  # open the window to drain the buffered responses
         while statuses(raw, 1) != Counter({"": 1}):
             pass
 
 
 @pytest.mark.nightly
-def test_questions_whose_answers_are_never_read(server: Server) -> None:
-    """All windows open, so the socket is what fills; then the client is not heard any more."""
+def test_requests_whose_responses_are_never_read(server: Server) -> None:
+    """With all windows open the socket fills up, and the server must stop reading."""
     request = rpc_pb2.RangeRequest(key=b"big/0").SerializeToString()
     with Raw(f"127.0.0.1:{server.client_port}", WIDE) as raw:
         raw.widen(0, 2**31 - 1 - 65_535)
@@ -133,7 +135,7 @@ def test_questions_whose_answers_are_never_read(server: Server) -> None:
 
 @pytest.mark.nightly
 def test_tiny_windows(server: Server) -> None:
-    """A client that lets its answers through byte by byte."""
+    """A client that accepts its responses one byte at a time."""
     request = rpc_pb2.RangeRequest(key=b"big/", range_end=b"big0").SerializeToString()
     with (
         Raw(f"127.0.0.1:{server.client_port}", ((Setting.INITIAL_WINDOW_SIZE, 1),)) as raw,
@@ -149,16 +151,18 @@ def test_tiny_windows(server: Server) -> None:
                 raw.widen(0, len(payload))
                 raw.widen(stream_id, 1)
         assert received.total() > 1_000
-        assert max(received.values()) <= 2 * min(received.values()) + 2, "all in turn"
+        assert max(received.values()) <= 2 * min(received.values()) + 2, (
+            "streams are served round-robin"
+        )
 
 
 def test_a_thousand_watches_that_are_never_read(server: Server) -> None:
-    """Each on a stream of its own with responses of its own: 1.6 GB of them."""
+    """Each watch has its own stream and distinct responses, 1.6 GB in total."""
     value = bytes(400_000)
     with Raw(f"127.0.0.1:{server.client_port}", SHUT) as raw, Rpc(server.endpoint, 20) as rpc:
         block = encoded(WATCH)
         for number in range(1_000):
-            # A number of its own makes each one's responses different bytes.
+            # Distinct watch IDs prevent the responses from sharing bytes.
             asked = create(b"watched", watch_id=number + 1)
             raw.send(
                 frame(frames.HEADERS, frames.END_HEADERS, 2 * number + 1, block),
@@ -172,15 +176,15 @@ def test_a_thousand_watches_that_are_never_read(server: Server) -> None:
 
 
 @pytest.mark.nightly
-def test_large_writes_beyond_what_the_log_takes(server: Server) -> None:
-    """A thousand puts of a megabyte in flight on ten connections: some are done, others told."""
+def test_large_writes_beyond_the_log_capacity(server: Server) -> None:
+    """1,000 concurrent 1 MB puts on ten connections: some succeed and the rest are rejected."""
     request = message(rpc_pb2.PutRequest(key=b"w", value=bytes(LARGE)).SerializeToString())
     block = encoded(PUT)
     ends: Counter[str] = Counter()
     with contextlib.ExitStack() as stack:
         target = f"127.0.0.1:{server.client_port}"
         raws = [stack.enter_context(Raw(target, timeout=60)) for _ in range(10)]
-        # A put waits behind those that were accepted: up to 128 MiB of log to write.
+        # A put waits behind up to 128 MiB of accepted writes.
         with overloaded(server, 1_250, puts_p99_s=8):
             ids = count(1, 2)
             for stream_id in (next(ids) for _ in range(100)):

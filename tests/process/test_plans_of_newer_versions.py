@@ -1,4 +1,4 @@
-"""A member of an earlier version beside newer ones: it lets no call pass that it cannot count."""
+"""In a mixed-version cluster, an old member admits no request that it cannot count."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.nightly
-def test_an_older_member_lets_no_more_pass(tmp_path: Path) -> None:
+def test_older_member_does_not_exceed_the_quota(tmp_path: Path) -> None:
     sources = commits.require(commits.BEFORE_FOUNDERS_ASK, tmp_path / "old")
     cluster = make_cluster(tmp_path, size=3)
     old, new, _ = cluster.servers
     old.variables = {"PYTHONPATH": str(sources)}
 
     def status(endpoint: str, key: str) -> int:
-        """503: the member cannot say."""
+        """Returns the HTTP status of a check, or 503 if the member cannot decide."""
         with grpc.insecure_channel(endpoint) as channel:
             try:
                 asked = channel.unary_unary(CHECK)(
@@ -48,6 +48,6 @@ def test_an_older_member_lets_no_more_pass(tmp_path: Path) -> None:
             assert [status(new.endpoint, key) for _ in range(3)].count(200) <= 2
         with pytest.raises(NotSupportedError):
             behind.call(gateway.import_key("bob", "gold", "k" * 20))
-        # What both know goes on.
+        # Plans that both versions understand keep working.
         client.call(gateway.set_plan("gold", per_minute=100))
         assert {status(each.endpoint, key) for each in cluster.servers} == {200}

@@ -1,4 +1,4 @@
-"""The proxy itself: each fault does to the bytes of a link what it says, and to no other link."""
+"""Tests the fault-injecting proxy: each fault has its effect, and only on its own link."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.support.quiet import until
 pytestmark = pytest.mark.process
 
 HELLO_AND = 1
-"""Frames that arrive at the target before those of the test: the HELLO."""
+"""Frames that precede the test's own: the HELLO."""
 
 
 class Target:
-    """Stands for a member: keeps what it gets, one entry a connection, and can answer."""
+    """A fake member that records the bytes of each connection and can reply."""
 
     def __init__(self) -> None:
         self.got: list[bytearray] = []
@@ -69,7 +69,7 @@ class Target:
 
 
 class Pair:
-    """Members a and b behind a proxy; only b is there, and a dials."""
+    """Members a and b behind a proxy. Only b listens, and a connects to it."""
 
     def __init__(self) -> None:
         self.b = Target()
@@ -78,7 +78,7 @@ class Pair:
         self.port_b = self.proxy.add("b", self.b.port)
 
     def dial(self) -> socket.socket:
-        """A connection of a to b, introduced."""
+        """Opens a connection from a to b and sends the HELLO."""
         before = len(self.b.got)
         line = socket.create_connection(("127.0.0.1", self.port_b), timeout=5)
         line.sendall(hello_frame(Hello(VERSION, 1, 1, 1, 2, (self.url_a,))))
@@ -100,7 +100,7 @@ def frames(data: bytes) -> int:
 
 
 def ends(line: socket.socket) -> bool:
-    """Whether the connection is reset or closed."""
+    """Returns whether the connection is reset or closed."""
     try:
         return line.recv(1) == b""
     except ConnectionResetError:
@@ -119,7 +119,7 @@ def test_clean_links_pass_everything_both_ways(pair: Pair) -> None:
     assert not pair.proxy.fired
 
 
-def test_swallowed_bytes_vanish_in_one_direction_and_the_connection_stays(pair: Pair) -> None:
+def test_swallow_drops_one_direction_and_keeps_the_connection(pair: Pair) -> None:
     with pair.dial() as line:
         with pair.proxy.hurting():
             pair.proxy.set("a", "b", Rules(cut=Cut.SWALLOW))
@@ -128,13 +128,13 @@ def test_swallowed_bytes_vanish_in_one_direction_and_the_connection_stays(pair: 
             pair.b.connections[0].sendall(b"answer")
             assert line.recv(10) == b"answer"
             assert frames(pair.b.got[0]) == HELLO_AND
-        assert ends(line), "a connection with a hole does not live on"
+        assert ends(line), "a connection that lost bytes must be reset"
     with pair.dial() as line:
         line.sendall(PING)
         until(lambda: frames(pair.b.got[1]) == HELLO_AND + 1)
 
 
-def test_answers_are_cut_alone(pair: Pair) -> None:
+def test_reverse_direction_is_blocked_independently(pair: Pair) -> None:
     with pair.dial() as line:
         pair.proxy.set("a", "b", Rules(), answers=Rules(cut=Cut.SWALLOW))
         pair.b.connections[0].sendall(b"answer")
@@ -153,7 +153,7 @@ def test_held_bytes_arrive_late(pair: Pair) -> None:
         until(lambda: frames(pair.b.got[0]) == HELLO_AND + 1)
 
 
-def test_a_refused_link_resets_what_is_there_and_what_comes(pair: Pair) -> None:
+def test_refused_link_resets_existing_and_new_connections(pair: Pair) -> None:
     with pair.dial() as line:
         pair.proxy.set("a", "b", Rules(cut=Cut.REFUSE))
         assert ends(line)
@@ -163,7 +163,7 @@ def test_a_refused_link_resets_what_is_there_and_what_comes(pair: Pair) -> None:
     assert len(pair.b.got) == 1
 
 
-def test_only_the_named_link_is_hurt(pair: Pair) -> None:
+def test_only_the_named_link_is_affected(pair: Pair) -> None:
     pair.proxy.set("b", "a", Rules(cut=Cut.REFUSE))
     pair.proxy.set("", "b", Rules(cut=Cut.REFUSE))
     with pair.dial() as line:

@@ -1,4 +1,4 @@
-"""A quota over three gateways and three members, one of which is killed: for two minutes."""
+"""A two-minute quota test with three gateways and three members, one of which is killed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PAUSE_S = 0.08
 
 
 class Asker(threading.Thread):
-    """Asks as a gateway does: one member, and the next one when that is gone."""
+    """Sends checks like a gateway: to one member, failing over to the next."""
 
     def __init__(self, endpoints: list[str], key: str, ended: threading.Event) -> None:
         super().__init__(daemon=True)
@@ -30,7 +30,7 @@ class Asker(threading.Thread):
         self._question = question(key)
         self._ended = ended
         self.answers: Counter[tuple[int, int]] = Counter()
-        """By the number of the minute, as the answer tells it, and the status."""
+        """Response counts by (minute according to the response, status)."""
 
     def run(self) -> None:
         while not self._ended.is_set():
@@ -45,13 +45,13 @@ class Asker(threading.Thread):
         while not self._ended.wait(PAUSE_S):
             answer = answered(call(self._question, timeout=0.5))
             reset_s = int(answer.headers.get("ratelimit-reset", 0))
-            # The member's minute may end some milliseconds before the leader's.
+            # The member's minute may roll over a few milliseconds before the leader's.
             self.answers[int((time.time() + reset_s + 1) / MINUTE_S), answer.status] += 1
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(400)
-def test_a_thousand_a_minute_while_the_leader_is_killed(tmp_path: Path) -> None:
+def test_quota_of_a_thousand_per_minute_holds_when_the_leader_is_killed(tmp_path: Path) -> None:
     ended = threading.Event()
     with make_cluster(tmp_path, size=3) as cluster, Client(cluster.endpoints) as client:
         client.call(gateway.set_plan("gold", per_minute=1000))
@@ -61,7 +61,7 @@ def test_a_thousand_a_minute_while_the_leader_is_killed(tmp_path: Path) -> None:
         first = int(time.time() / MINUTE_S) + 2
         for asker in askers:
             asker.start()
-        # The minute that has begun is not whole; the one after the next has the killed leader.
+        # Skip the current partial minute, and kill the leader in the minute after the next.
         time.sleep((first + 0.2) * MINUTE_S - time.time())
         leader_of(cluster).kill()
         time.sleep((first + 1) * MINUTE_S - time.time())

@@ -1,4 +1,4 @@
-"""Recipes through what happens to processes: a sleeping owner, a leader's death, a killed owner."""
+"""Recipes under process failures: a paused owner, a killed leader and a killed owner."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.quiet import until, within_s
 pytestmark = pytest.mark.process
 cluster = cluster_fixture(3)
 
-# Acquires, says so, and writes under its guard when told to on its standard input.
+# Acquires the lock, prints the token, and attempts a guarded write after a line on stdin.
 _OWNER = """
 import sys
 from kvstore.client import Client, Put
@@ -54,7 +54,7 @@ def owner(cluster: Cluster, kind: str, name: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("kind", ["lock", "write_lock", "semaphore"])
-def test_a_paused_owner_wakes_up_too_late(cluster: Cluster, client: Client, kind: str) -> None:
+def test_paused_owner_is_fenced_off(cluster: Cluster, client: Client, kind: str) -> None:
     with owner(cluster, kind, kind) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -62,14 +62,14 @@ def test_a_paused_owner_wakes_up_too_late(cluster: Cluster, client: Client, kind
             token = int(process.stdout.readline())
             process.send_signal(signal.SIGSTOP)
             ours = client.semaphore(kind, 1) if kind == "semaphore" else getattr(client, kind)(kind)
-            with ours.acquire(timeout=within_s(20)) as lock:  # its lease ends while it sleeps
+            with ours.acquire(timeout=within_s(20)) as lock:  # its lease expires
                 assert lock.fencing_token > token
                 client.put(kind, "new")
                 process.send_signal(signal.SIGCONT)
                 process.stdin.write("go on\n")
                 process.stdin.flush()
                 assert process.stdout.readline() == "False\n"
-                assert process.stdout.readline() == "True\n"  # and it learns of its loss
+                assert process.stdout.readline() == "True\n"  # it detects the loss
                 found = client.get(kind)
                 assert found is not None
                 assert found.value == b"new"
@@ -77,7 +77,7 @@ def test_a_paused_owner_wakes_up_too_late(cluster: Cluster, client: Client, kind
             process.kill()
 
 
-def test_a_killed_owner_is_succeeded(cluster: Cluster, client: Client) -> None:
+def test_lock_of_a_killed_owner_is_released(cluster: Cluster, client: Client) -> None:
     with owner(cluster, "lock", "killed") as process:
         assert process.stdout is not None
         token = int(process.stdout.readline())
@@ -88,8 +88,8 @@ def test_a_killed_owner_is_succeeded(cluster: Cluster, client: Client) -> None:
     assert time.monotonic() - start < within_s(10)
 
 
-def test_through_a_leaders_death(cluster: Cluster) -> None:
-    """The owner keeps its place, waiters keep theirs, nobody is inside twice, nothing is lost."""
+def test_recipes_survive_a_leader_failure(cluster: Cluster) -> None:
+    """The owner keeps the lock, waiters keep their order, exclusion holds and no item is lost."""
     with cluster.client() as client, cluster.client() as other:
         client.delete_prefix("")
         held = client.lock("steady", ttl=30).acquire()
@@ -142,8 +142,8 @@ def test_through_a_leaders_death(cluster: Cluster) -> None:
             cache.close()
 
 
-def test_without_a_quorum_the_loss_is_told(cluster: Cluster) -> None:
-    """An owner that cannot renew counts its lease as lost before anybody else can own."""
+def test_owner_detects_lease_loss_without_a_quorum(cluster: Cluster) -> None:
+    """An owner that cannot renew considers its lease lost before another client can acquire."""
     with cluster.client() as client:
         client.delete_prefix("")
         lock = client.lock("cut-off", ttl=3).acquire()

@@ -24,15 +24,15 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 SERVICE = "/kvstore.registry.v1.Registry/"
 LATE_S = within_s(1.0)
-"""How late a deadline may be acted on (issue: 1 s)."""
+"""Maximum delay in acting on a deadline."""
 ELECTION_S = 4.0
-"""What a new leader may take until its first commit."""
+"""Maximum time until a new leader's first commit."""
 WAIT_S = 3
-"""For who does not acknowledge."""
+"""Timeout for subscribers that do not acknowledge."""
 
 
 class Registry:
-    """Calls to one server, by the method's name."""
+    """Calls one server's registry methods by name."""
 
     def __init__(self, server: Server) -> None:
         options = [
@@ -56,7 +56,7 @@ class Registry:
         return Watch(self, service, subscriber_id)
 
     def status(self, service: str, id_: str) -> str:
-        """The word for an instance's status; empty if it is not there."""
+        """Returns the name of an instance's status, or an empty string if it does not exist."""
         selection = pb.Selection(health=pb.Selection.ALL)
         answer = self("GetInstances", service=named(service), selection=selection)
         found = [each.status for each in answer.instances if each.name.id == id_]
@@ -64,7 +64,7 @@ class Registry:
 
 
 class Watch:
-    """A stream of changes, with the time at which each came."""
+    """A watch stream that records the arrival time of each event."""
 
     def __init__(self, registry: Registry, service: str, subscriber_id: str) -> None:
         method = registry.channel.unary_stream(
@@ -115,7 +115,7 @@ def instance(service: str, number: int = 1, *, ttl_s: int = 2, grace_s: int = 2)
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # Each server has a DNS face, at a port of its own choice.
+    # Each server runs a DNS listener on an ephemeral port.
     flags = ("--listen-dns=127.0.0.1:0",)
     with make_cluster(tmp_path_factory.mktemp("registry"), size=3, extra=flags) as cluster:
         yield cluster
@@ -134,7 +134,7 @@ def registries(cluster: Cluster) -> Iterator[list[Registry]]:
 
 
 def test_deregistering_waits_for_subscribers_of_all_members(registries: list[Registry]) -> None:
-    # Before a member is started again: for 7 s it does not know who follows.
+    # Must run before any member restarts: for 7 s afterward, it does not know its subscribers.
     registries[0]("Register", instance=instance("wait", ttl_s=30))
     until(lambda: all(each.status("wait", "wait-1") for each in registries))
     watches = [each.watch("wait", f"client-{n}") for n, each in enumerate(registries)]
@@ -161,13 +161,15 @@ def test_deregistering_waits_for_subscribers_of_all_members(registries: list[Reg
     assert not told.complete
     assert told.acknowledged == 2
     assert [each.id for each in told.laggards] == ["client-2"]
-    assert not told.cannot_acknowledge, "nobody has asked for it by DNS"
+    assert not told.cannot_acknowledge, "the service was never queried through DNS"
     assert WAIT_S - 0.1 < time.monotonic() - began < WAIT_S + within_s(2)
     for watch in watches:
         watch.close()
 
 
-def test_silence_is_found_in_time_and_told_by_every_member(registries: list[Registry]) -> None:
+def test_missed_heartbeats_are_detected_in_time_and_reported_by_every_member(
+    registries: list[Registry],
+) -> None:
     watches = [each.watch("silence") for each in registries]
     lease = registries[0]("Register", instance=instance("silence")).instance.lease
     for watch in watches:
@@ -183,7 +185,7 @@ def test_silence_is_found_in_time_and_told_by_every_member(registries: list[Regi
         assert (down.event, down.reason.code) == ("unhealthy", "missed_heartbeat")
         assert before + 2 <= at <= heard + 2 + LATE_S
         assert down.instance.status == pb.DOWN
-    # A plain keep-alive of the lease counts as well.
+    # A lease keepalive also counts as a heartbeat.
     stream = Client(registries[1].channel).keep_alive_stream()
     before = time.monotonic()
     stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
@@ -210,7 +212,7 @@ def test_silence_is_found_in_time_and_told_by_every_member(registries: list[Regi
     ]
 
 
-def test_a_change_of_leader_removes_nobody_early(
+def test_leader_change_expires_no_instance_early(
     cluster: Cluster, registries: list[Registry]
 ) -> None:
     leader = leader_of(cluster)
@@ -224,7 +226,7 @@ def test_a_change_of_leader_removes_nobody_early(
     killed = time.monotonic()
     at, down = watch.event(15)
     assert down.event == "unhealthy"
-    # Nobody knows when the old leader heard of it last: the whole time again, and no more.
+    # The time of the last heartbeat is lost with the old leader, so the TTL restarts once.
     assert at >= last + 3
     assert at <= killed + ELECTION_S + 3 + LATE_S
     at, gone = watch.event(15)
@@ -234,7 +236,7 @@ def test_a_change_of_leader_removes_nobody_early(
     watch.close()
 
 
-def test_without_a_quorum_everybody_reads_and_nobody_writes(
+def test_without_a_quorum_reads_succeed_and_writes_fail(
     cluster: Cluster, registries: list[Registry]
 ) -> None:
     quorum = instance("quorum", ttl_s=3, grace_s=60)
@@ -246,7 +248,7 @@ def test_without_a_quorum_everybody_reads_and_nobody_writes(
     for server in gone:
         server.kill()
     until(lambda: registries[0]("ListServices").header.no_leader)
-    # Longer than its TTL: without a leader nobody falls silent.
+    # Wait longer than the TTL: without a leader, no instance is marked unhealthy.
     time.sleep(4)
     assert registries[0].status("quorum", "quorum-1") == "UP"
     name = pb.InstanceName(service="quorum", id="quorum-1")
@@ -270,12 +272,12 @@ def test_without_a_quorum_everybody_reads_and_nobody_writes(
     for server in gone:
         server.start()
     leader_of(cluster)
-    # With a leader its silence counts again, from the beginning.
+    # Once there is a leader, the TTL starts over.
     until(lambda: registries[1].status("quorum", "quorum-1") == "DOWN")
     assert left.running
 
 
-def test_instances_outlive_a_restart_of_the_whole_cluster(tmp_path: Path) -> None:
+def test_instances_survive_a_full_cluster_restart(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         (server,) = cluster.servers
         registry = Registry(server)
@@ -288,7 +290,7 @@ def test_instances_outlive_a_restart_of_the_whole_cluster(tmp_path: Path) -> Non
         again = registry("Register", instance=instance("restart", ttl_s=3))
         assert (again.created, again.instance.lease) == (False, registered.lease)
         watch.close()
-        # An orderly stop tells those who watch at once.
+        # A graceful shutdown notifies watchers immediately.
         watch = registry.watch("restart")
         server.stop()
         responses = iter(lambda: watch.responses.get(timeout=within_s(5)), None)

@@ -1,6 +1,6 @@
-"""Rolling restarts under a steady load through the SDK: no request fails, everyone knows at once.
+"""Rolling restarts under steady SDK load: no request fails and watchers are notified promptly.
 
-KVSTORE_RESTARTS sets how many instances are restarted (a dozen, or 100 in `make test-long`).
+KVSTORE_RESTARTS sets the number of restarts (by default 6, and 100 in the long test).
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ CALLERS = 4
 PAUSE_S = 0.02
 WATCHERS = 20
 KNOWN_P99_S = 0.1
-"""From a SIGTERM until the last watcher knows, on a machine that does nothing else."""
+"""Time from SIGTERM until the last watcher is notified, on an idle host."""
 TTL_S = 5
-"""How long after its last heartbeat an instance would be missed that says nothing."""
+"""Time after its last heartbeat at which an instance is considered unresponsive."""
 
 
 class Fleet:
-    """Processes of one service, each at a port of its own."""
+    """The processes of one service, each on its own port."""
 
     def __init__(self, endpoints: list[str], service: str) -> None:
         self._endpoints = ",".join(endpoints)
@@ -50,7 +50,7 @@ class Fleet:
         self._generation = 0
 
     def start(self, slot: int) -> str:
-        """A new instance with a new id; returns the id."""
+        """Starts an instance with a new ID and returns the ID."""
         self._generation += 1
         id = f"{slot}-{self._generation}"
         module = "tests.process.registered_http"
@@ -63,7 +63,7 @@ class Fleet:
         return id
 
     def stop(self, slot: int) -> float:
-        """SIGTERM, and wait for the end; returns when the signal was sent."""
+        """Sends SIGTERM, waits for the exit, and returns the time of the signal."""
         sent = time.monotonic()
         self._processes[slot].send_signal(signal.SIGTERM)
         assert self._processes[slot].wait(15) == 0
@@ -76,7 +76,7 @@ class Fleet:
 
 
 class Load:
-    """Callers that call all the time; what fails is kept."""
+    """Threads that send requests continuously and record the failures."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
@@ -88,7 +88,7 @@ class Load:
     def _run(self) -> None:
         while not self._stopped.is_set():
             try:
-                # Not said to be idempotent: repeated only if it surely was not sent.
+                # Not marked idempotent, so it is retried only if it was certainly not sent.
                 self.answers[self._resolver.call(ask, timeout=10)] += 1
             except Exception as error:
                 self.failures.append(error)
@@ -113,7 +113,7 @@ def ask(instance: Instance) -> str:
 
 
 class Watchers:
-    """When each of many resolvers has heard that an instance left."""
+    """Records when each of many resolvers is notified that an instance left."""
 
     def __init__(self, client: Client, service: str) -> None:
         self._told: dict[str, list[float]] = {}
@@ -134,7 +134,7 @@ class Watchers:
 
 
 def roll(cluster: Cluster, service: str, restarts: int) -> float:
-    """Restarts without a failed request; the p99 of the times until the last watcher knew."""
+    """Restarts instances without a failed request. Returns the p99 notification delay."""
     fleet = Fleet(cluster.endpoints, service)
     try:
         with (
@@ -156,10 +156,10 @@ def roll(cluster: Cluster, service: str, restarts: int) -> float:
             known_s.sort()
             p99_s = known_s[math.ceil(len(known_s) * 0.99) - 1]
             print(
-                f"\n{restarts} restarts, {load.answers.total()} requests, "
-                f"{len(load.failures)} failed; known to {WATCHERS} watchers after "
-                f"{known_s[len(known_s) // 2] * 1000:.1f} ms (median), "
-                f"{p99_s * 1000:.1f} ms (p99), {known_s[-1] * 1000:.1f} ms (longest)"
+                f"\n{restarts} restarts, {load.answers.total()} requests, {len(load.failures)} "
+                f"failed; {WATCHERS} watchers notified after "
+                f"{known_s[len(known_s) // 2] * 1000:.1f} ms (median), {p99_s * 1000:.1f} ms "
+                f"(p99), {known_s[-1] * 1000:.1f} ms (max)"
             )
             assert not load.failures, load.failures[0]
             assert len(load.answers) == INSTANCES + restarts
@@ -169,7 +169,7 @@ def roll(cluster: Cluster, service: str, restarts: int) -> float:
 
 
 def test_rolling_restarts(cluster: Cluster) -> None:
-    """Every watcher is told, and does not find out by silence."""
+    """Watchers are notified by the deregistration, well before the TTL would expire."""
     assert roll(cluster, "payment", int(os.environ.get("KVSTORE_RESTARTS", "6"))) < TTL_S / 2
 
 

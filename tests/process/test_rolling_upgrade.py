@@ -1,4 +1,4 @@
-"""Members of format 1's version and of the present one in one cluster, under load."""
+"""Mixed-version clusters under load, with members of earlier commits and of the current one."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.support.traffic import Writers, leader_of, settled_hashes
 pytestmark = pytest.mark.process
 
 
-def test_members_are_upgraded_one_by_one_and_one_goes_back(tmp_path: Path) -> None:
+def test_rolling_upgrade_and_downgrade_of_one_member(tmp_path: Path) -> None:
     old = {"PYTHONPATH": str(commits.require(commits.FORMAT_1, tmp_path / "old"))}
-    # They compare their histories all the time, and must not accuse each other.
+    # Frequent hash checks between the versions must not report corruption.
     cluster = make_cluster(tmp_path, size=3, extra=["--compact-hash-check-time=300ms"])
     for server in cluster.servers:
         server.variables = old
     with cluster, Writers(cluster) as writers:
         first, second, third = cluster.servers
-        assert '"transport"' in first.log(), "what only the old version says when it starts"
+        assert '"transport"' in first.log(), "only the old version logs this at startup"
 
         def restart(server: Server, variables: dict[str, str]) -> None:
             assert server.stop() == 0
@@ -39,16 +39,16 @@ def test_members_are_upgraded_one_by_one_and_one_goes_back(tmp_path: Path) -> No
             assert len(set(hashes)) == 1, hashes
 
         def settled_hashes_of_three() -> list[int]:
-            """Of one revision, for the load goes on."""
+            """Compares at a fixed revision, because the load continues."""
             with Rpc(first.endpoint) as rpc:
                 revision = rpc.range("x").header.revision
             hashes = []
             for server in cluster.servers:
                 with Rpc(server.endpoint) as rpc:
-                    rpc.range("x")  # linearizable: it has that revision by then
+                    rpc.range("x")  # linearizable, so the member has that revision
                     hashes.append(rpc.hash_kv(revision).hash)
             with Rpc(first.endpoint) as rpc:
-                # The hash there is to be kept, which the old version does not know.
+                # Compaction stores the hash at this revision, which the old version does not do.
                 rpc.call("KV", "Compact", rpc_pb2.CompactionRequest(revision=revision))
                 assert not rpc.call("Maintenance", "Alarm", rpc_pb2.AlarmRequest()).alarms
             return hashes

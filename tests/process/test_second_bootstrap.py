@@ -1,4 +1,4 @@
-"""The first member of a cluster that has grown is started with an empty disk and its old flags."""
+"""The first member of a grown cluster restarts with an empty disk and its original flags."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.quiet import within_s
 from tests.support.servers import Cluster, make_cluster
 
 
-def test_it_exits_with_the_command_that_replaces_it(tmp_path: Path) -> None:
+def test_member_exits_and_prints_the_replace_command(tmp_path: Path) -> None:
     first, second = make_cluster(tmp_path, size=2).servers
     first.cluster, second.state = f"{first.name}={first.peer_url}", "existing"
     with Cluster([first]) as cluster:

@@ -1,6 +1,6 @@
-"""Secrets go in through every door of a server that logs all it can, and are found nowhere after.
+"""Secrets sent through every API of a server with debug logging must not leak anywhere.
 
-The server speaks TLS, takes its users from certificates too, and keeps secrets of its own.
+The server uses TLS, authenticates users by certificate too, and stores encrypted secrets.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NAMED = b"CommonName of client sending a request against gateway will be ignore
 
 
 class Doors:
-    """One server, and all ways into it."""
+    """A server and helpers to access it through each API."""
 
     def __init__(self, server: Server, ca: Authority, keys: Path) -> None:
         self.server = server
@@ -39,7 +39,7 @@ class Doors:
         self.root = ca.issue("root")
         self.nameless = ca.issue()
         self.said: list[bytes] = []
-        """All that the server and our commands have answered."""
+        """All output of the server and the commands."""
 
     def client(self, **identity: Any) -> Client:
         own = identity.pop("own", self.nameless)
@@ -51,7 +51,7 @@ class Doors:
         return Client(f"https://{self.server.endpoint}", **files, **identity)
 
     def json(self, path: str, body: str, own: Issued | None = None, **headers: str) -> Any:
-        """(status, text) of the JSON API."""
+        """Calls the JSON API and returns (status, body)."""
         context = client_context(self.ca.file, own or self.nameless)
         connection = http.client.HTTPSConnection(
             "127.0.0.1", self.server.client_port, timeout=30, context=context
@@ -66,7 +66,7 @@ class Doors:
         return answer.status, text
 
     def command(self, *argv: str, given: bytes = b"", own: Issued | None = None) -> Any:
-        """(exit code, standard output) of the command line."""
+        """Runs a CLI command and returns (exit code, stdout)."""
         own = own or self.nameless
         done = subprocess.run(
             [
@@ -84,7 +84,7 @@ class Doors:
 
 
 def auth(name: str, /, **fields: Any) -> Unary[Any]:
-    """A call of etcd's Auth service."""
+    """Builds a call of etcd's Auth service."""
     short = name if name.startswith("Auth") else f"Auth{name}"
     method = Method(f"/etcdserverpb.Auth/{name}", getattr(rpc_pb2, f"{short}Response"))
     request = getattr(rpc_pb2, f"{short}Request")(**fields)
@@ -117,8 +117,8 @@ def doors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
         yield found
 
 
-def test_a_certificate_names_a_user_by_grpc_and_stops_calls_by_json(doors: Doors) -> None:
-    """Case 56 of etcd's rules: a name that would count for nothing is refused, not ignored."""
+def test_certificate_name_authenticates_grpc_and_is_rejected_by_the_json_api(doors: Doors) -> None:
+    """As in etcd, a CommonName that would have no effect is rejected instead of ignored."""
     with doors.client(own=doors.root) as client:
         client.put("a", "1")
     login = '{"name":"root","password":"word-of-root"}'
@@ -133,7 +133,7 @@ def test_a_certificate_names_a_user_by_grpc_and_stops_calls_by_json(doors: Doors
         assert (status, text[: len(_NAMED)]) == (400, _NAMED), path
 
 
-def test_secrets_are_kept_and_change_keys(doors: Doors) -> None:
+def test_secrets_are_stored_and_support_key_rotation(doors: Doors) -> None:
     root: dict[str, Any] = {"own": doors.root}
     assert doors.command("secret", "put", "db", given=b"word-of-db\n", **root) == (0, b"OK\n")
     assert doors.command("secret", "get", "db", **root) == (0, b"word-of-db\n")
@@ -155,15 +155,15 @@ def test_secrets_are_kept_and_change_keys(doors: Doors) -> None:
         after = client.call(secrets.secrets())
         assert set(after) == {"db", "other"}
         assert not set(after.values()) & set(before.values())
-        # What was copied under another name does not open there.
+        # A ciphertext copied to another name cannot be decrypted.
         client.put("/kvstore/secrets/mine", stored.value)
         with pytest.raises(KvError, match="encrypted under another name"):
             client.call(secrets.get("mine"))
         assert doors.command("secret", "delete", "mine", **root) == (0, b"1\n")
 
 
-def test_no_secret_is_told(doors: Doors) -> None:
-    """By logs, files of the store, pages, error messages, and the words of our commands."""
+def test_no_secret_is_leaked(doors: Doors) -> None:
+    """Checks logs, store files, HTTP endpoints, error messages and command output."""
     words = ["word-of-root", "word-of-al", "new-of-al", "word-of-db", "wrong-word", "junk-token"]
     server = doors.server
     with doors.client(user="root", password="word-of-root") as client:
@@ -178,7 +178,7 @@ def test_no_secret_is_told(doors: Doors) -> None:
     body = '{"name":"root","password":"word-of-root"}'
     login = json.loads(doors.json("/v3/auth/authenticate", body)[1])["token"]
     words += [lasting, login.split(".")[0]]
-    added = '{"name":"json","password":"json-word"}'  # without options, which once ended etcd
+    added = '{"name":"json","password":"json-word"}'  # no options, which used to crash etcd
     assert doors.json("/v3/auth/user/add", added, Authorization=lasting)[0] == 200
     words.append("json-word")
     doors.said.clear()

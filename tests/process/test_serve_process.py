@@ -1,4 +1,4 @@
-"""The real command as a process: ready, answering, stopping, refusing with its exit codes."""
+"""`kvstore serve` as a process: readiness, serving, shutdown and exit codes."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def server(data_dir: Path, ports: list[int], *flags: str) -> Iterator[subprocess
             if READY in line:
                 break
         else:
-            raise AssertionError("the server ended before it was ready")
+            raise AssertionError("the server exited before it was ready")
         yield process
     finally:
         process.kill()
         process.communicate()
 
 
-def test_it_serves_stops_and_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_server_serves_stops_and_resumes_with_its_data(tmp_path: Path) -> None:
     ports = free_ports(3)
     for turn in range(2):
         with server(tmp_path, ports) as process:
@@ -83,7 +83,7 @@ def test_it_serves_stops_and_goes_on_where_it_was(tmp_path: Path) -> None:
         assert json.loads(output.splitlines()[-1])["msg"] == "stopped"
 
 
-def test_it_stops_at_once_for_all_the_backups_under_way(tmp_path: Path) -> None:
+def test_shutdown_is_not_delayed_by_backups_in_progress(tmp_path: Path) -> None:
     ports = free_ports(3)
     with server(tmp_path, ports) as process, grpc.insecure_channel(f"127.0.0.1:{ports[0]}") as one:
         put = one.unary_unary("/etcdserverpb.KV/Put")
@@ -93,7 +93,7 @@ def test_it_stops_at_once_for_all_the_backups_under_way(tmp_path: Path) -> None:
         snapshot = one.unary_stream("/etcdserverpb.Maintenance/Snapshot")
         backups = [snapshot(b"") for _ in range(2)]
         for backup in backups:
-            assert next(backup)  # and then nobody reads on
+            assert next(backup)  # the rest is never read
         began = time.monotonic()
         process.send_signal(signal.SIGTERM)
         output, _ = process.communicate(timeout=within_s(15))
@@ -105,7 +105,7 @@ def test_it_stops_at_once_for_all_the_backups_under_way(tmp_path: Path) -> None:
                 list(backup)
 
 
-def test_refusals_have_their_exit_codes_and_a_sentence(tmp_path: Path) -> None:
+def test_startup_errors_have_exit_codes_and_messages(tmp_path: Path) -> None:
     ports = free_ports(3)
     with server(tmp_path / "a", ports):
         client, peer, http = free_ports(3)
@@ -121,7 +121,7 @@ def test_refusals_have_their_exit_codes_and_a_sentence(tmp_path: Path) -> None:
             assert "Traceback" not in output
 
 
-def test_a_local_cluster_comes_up_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_local_cluster_starts_and_stops_cleanly(tmp_path: Path) -> None:
     base = 9_600
     process = kvstore("local", "--nodes=3", f"--data={tmp_path}", f"--base-port={base}", "--once")
     output, _ = process.communicate(timeout=within_s(40))
@@ -135,8 +135,8 @@ def test_a_local_cluster_comes_up_and_leaves_nothing_behind(tmp_path: Path) -> N
         assert (check.returncode, checked.splitlines()[-1]) == (0, "clean")
 
 
-def test_a_cluster_on_socket_files(tmp_path: Path) -> None:
-    """Members and clients of one machine need no port; what a killed member leaves is replaced."""
+def test_cluster_on_unix_sockets(tmp_path: Path) -> None:
+    """Local members and clients need no port, and a killed member's stale socket is replaced."""
     cluster = ",".join(f"{name}=unix://{tmp_path}/{name}.peer" for name in "ab")
 
     def member(name: str) -> subprocess.Popen[str]:
@@ -175,7 +175,7 @@ def test_a_cluster_on_socket_files(tmp_path: Path) -> None:
             process.communicate()
 
 
-def test_sighup_while_it_starts_opens_the_log_anew(tmp_path: Path) -> None:
+def test_sighup_during_startup_reopens_the_log(tmp_path: Path) -> None:
     log = tmp_path / "log"
     program = (
         "import os, signal, sys; sys.argv[0] = 'kvstore'; import kvstore.cli;"
@@ -191,7 +191,7 @@ def test_sighup_while_it_starts_opens_the_log_anew(tmp_path: Path) -> None:
             assert process.poll() is None
             return log.exists() and READY in log.read_text()
 
-        until(is_ready, "it is ready")
+        until(is_ready, "the server is ready")
         assert "SIGHUP; reopening" in log.read_text()
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0
@@ -200,8 +200,8 @@ def test_sighup_while_it_starts_opens_the_log_anew(tmp_path: Path) -> None:
         process.wait()
 
 
-def test_it_runs_as_the_unit_of_etcds_package_has_it(tmp_path: Path) -> None:
-    """Type=notify, everything in the environment, and logrotate's SIGHUP."""
+def test_runs_under_the_systemd_unit_of_the_etcd_package(tmp_path: Path) -> None:
+    """Covers Type=notify, configuration through the environment, and logrotate's SIGHUP."""
     client, peer, http = (f"http://127.0.0.1:{port}" for port in free_ports(3))
     log = tmp_path / "etcd.log"
     environ = {

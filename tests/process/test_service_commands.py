@@ -1,4 +1,4 @@
-"""Each service command against a real member, as a person or a script would type it."""
+"""Runs each `service` command against a real member."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Shell:
         return process
 
     def end(self) -> None:
-        """Kills what a failed test has left."""
+        """Kills the processes that a failed test left behind."""
         for process in self.begun:
             process.kill()
             process.communicate()
@@ -92,7 +92,7 @@ def stopped(process: subprocess.Popen[str]) -> tuple[str, str]:
     return out, err
 
 
-def test_a_service_from_its_registration_to_its_history(shell: Shell) -> None:
+def test_service_lifecycle_from_registration_to_history(shell: Shell) -> None:
     shell.run("register", "pay", "--id=p-1", "--port=http=8080", "--port=grpc=9090", "--ttl=1h")
     (found,) = shell.json("get", "pay")
     wanted = {"id": "p-1", "address": "127.0.0.1", "port": 8080, "status": "UP", "routable": True}
@@ -100,7 +100,7 @@ def test_a_service_from_its_registration_to_its_history(shell: Shell) -> None:
     assert found["ports"] == {"http": 8080, "grpc": 9090}
     told = json.dumps(found)
     again = shell.run("register", "pay", "--json=-", "-w", "json", given=told).stdout
-    assert json.loads(again) == found  # the same once more changes nothing
+    assert json.loads(again) == found  # registering again is a no-op
 
     shell.run("status", "pay", "p-1", "out_of_service", "--reason=bad disk")
     assert shell.json("get", "pay")[0]["reason"] == {"code": "overridden", "text": "bad disk"}
@@ -126,7 +126,7 @@ def test_a_service_from_its_registration_to_its_history(shell: Shell) -> None:
     assert [each["id"] for each in then["instances"]] == ["p-1"]
 
 
-def test_silence_is_seen_by_a_watch_with_its_reasons(shell: Shell) -> None:
+def test_watch_reports_missed_heartbeats_with_reasons(shell: Shell) -> None:
     watch = shell.begin("watch", "quiet", "-w", "json")
     assert watch.stdout is not None
     shell.run("register", "quiet", "--id=q-1", "--port=1", "--ttl=2s", "--grace=1s")
@@ -143,7 +143,7 @@ def test_silence_is_seen_by_a_watch_with_its_reasons(shell: Shell) -> None:
     assert stopped(watch) == ("", "")
 
 
-def test_heartbeats_keep_it_and_the_end_of_the_command_ends_it(shell: Shell) -> None:
+def test_register_with_heartbeat_keeps_the_instance_until_interrupted(shell: Shell) -> None:
     running = shell.begin("register", "live", "--id=l-1", "--port=1", "--ttl=3s", "--heartbeat")
     assert running.stdout is not None
     assert "live/l-1" in running.stdout.readline()
@@ -155,7 +155,7 @@ def test_heartbeats_keep_it_and_the_end_of_the_command_ends_it(shell: Shell) -> 
     done = shell.run("deregister", "live", "l-1", "--wait=20s")
     assert "1 subscribers acknowledged" in done.stderr
     assert json.loads(watch.stdout.readline())["event"] == "deregistered"
-    # It is alive: it registers itself again with its next heartbeat.
+    # The command is still running, so it registers again with its next heartbeat.
     assert json.loads(watch.stdout.readline())["event"] == "registered"
     _, err = stopped(running)
     assert "live/l-1 is deregistered" in err
@@ -181,7 +181,7 @@ def test_heartbeats_keep_it_and_the_end_of_the_command_ends_it(shell: Shell) -> 
         (["bad", "--json=-"], "{", 128, "invalid instance JSON"),
     ],
 )
-def test_bad_input_is_told_in_a_sentence_and_nothing_is_stored(
+def test_invalid_input_is_reported_and_nothing_is_stored(
     shell: Shell, argv: list[str], given: str, code: int, said: str
 ) -> None:
     assert said in shell.run("register", *argv, code=code, given=given).stderr
@@ -190,7 +190,7 @@ def test_bad_input_is_told_in_a_sentence_and_nothing_is_stored(
     assert not [key for key in keys if b"bad" in key.lower() or b"nowhere" in key]
 
 
-def test_all_that_runs_on_a_machine_is_drained_and_comes_back(shell: Shell) -> None:
+def test_drain_and_undo_for_all_instances_of_a_host(shell: Shell) -> None:
     shell.run("namespace", "create", "rack")
     at = ("--address=127.0.0.1", "--port=80", "--ttl=1h", "-n", "rack")
     for service in ("red", "blue"):
@@ -218,9 +218,9 @@ def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: 
         while test "$FRONT_ADDRESSES" = 127.0.0.1:90; do sleep 0.05; done"""
     shell.run("register", "front", "--id=f-1", "--port=80", "--ttl=1h")
     process = shell.begin("on-change", "front", "--quiet=10ms", "--", "sh", "-c", script)
-    until(told.exists, "it runs at the start")
+    until(told.exists, "the command runs at startup")
     shell.run("register", "front", "--id=f-1", "--port=90", "--ttl=1h")
-    until(lambda: json.loads(told.read_text())[0]["port"] == 90, "it runs after a change")
+    until(lambda: json.loads(told.read_text())[0]["port"] == 90, "the command runs after a change")
     process.send_signal(signal.SIGUSR1)
     process.send_signal(signal.SIGTERM)
     out, _ = process.communicate(timeout=within_s(30))
@@ -247,7 +247,7 @@ def test_namespaces_and_settings(shell: Shell) -> None:
     assert shell.json("settings", "get", "cart", "-n", "shop")["guard_percent"] == 50
 
 
-def test_the_guard_is_seen_and_ended(shell: Shell) -> None:
+def test_self_preservation_is_reported_and_can_be_released(shell: Shell) -> None:
     ports = {"main": 1}
     with Client(shell.endpoints) as client:
         for number in range(4):
@@ -272,7 +272,7 @@ def test_the_guard_is_seen_and_ended(shell: Shell) -> None:
     assert shell.json("guard", "show", "many") == []
 
 
-def test_top_on_a_terminal_draws_listens_and_leaves_it_as_it_was(shell: Shell) -> None:
+def test_top_draws_handles_keys_and_restores_the_terminal(shell: Shell) -> None:
     shell.run("register", "drawn", "--id=d-1", "--port=1")
     ours, theirs = pty.openpty()
     fcntl.ioctl(ours, termios.TIOCSWINSZ, struct.pack("HHHH", 20, 90, 0, 0))
@@ -314,7 +314,7 @@ def test_top_on_a_terminal_draws_listens_and_leaves_it_as_it_was(shell: Shell) -
         os.close(theirs)
 
 
-def test_top_counts_what_is_there(shell: Shell) -> None:
+def test_top_counts_instances(shell: Shell) -> None:
     shell.run("register", "seen", "--id=s-1", "--port=1")
     rows = {each["service"]: each for each in shell.json("top", "--count=1")}
     assert rows["seen"]["by_status"] == {"UP": 1}

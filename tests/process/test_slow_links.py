@@ -1,4 +1,4 @@
-"""Real members with a slow link between them: leaders stay, and everything arrives, once."""
+"""Real members over slow links: leadership is stable and data is sent only once."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FLAGS = ("--max-request-bytes=8000000",)
 
 
 def slow_down(field: Field, one: Server, other: Server, bytes_per_s: float) -> None:
-    """Both ways, whoever has dialled."""
+    """Throttles both directions of all connections between two members."""
     rules = Rules(bytes_per_s=bytes_per_s)
     field.proxy.set(one.name, other.name, rules, rules)
     field.proxy.set(other.name, one.name, rules, rules)
@@ -39,7 +39,7 @@ def applied(server: Server) -> int:
         return int(rpc.status().raftAppliedIndex)
 
 
-def test_a_member_that_was_away_gets_an_entry_that_takes_ten_seconds(tmp_path: Path) -> None:
+def test_lagging_member_receives_an_entry_that_takes_ten_seconds(tmp_path: Path) -> None:
     with Field(tmp_path, size=3, seed=1, flags=FLAGS) as field:
         leader, late, _ = field.by_rank()
         late.kill()
@@ -51,13 +51,15 @@ def test_a_member_that_was_away_gets_an_entry_that_takes_ten_seconds(tmp_path: P
         sent_bytes = metric(leader.http, sent)
         slow_down(field, leader, late, LARGE_BYTES / 10)
         late.start(wait=False)
-        until(lambda: late.healthy() and applied(late) >= wanted, "has not caught up", 30)
-        assert metric(leader.http, sent) - sent_bytes < 1.2 * LARGE_BYTES, "it was sent again"
+        until(lambda: late.healthy() and applied(late) >= wanted, "the member catches up", 30)
+        assert metric(leader.http, sent) - sent_bytes < 1.2 * LARGE_BYTES, (
+            "the entry was sent again"
+        )
         assert term(leader) == before
         assert "lost the" not in late.log()
 
 
-def test_writes_come_at_the_pace_of_the_link_that_the_majority_needs(tmp_path: Path) -> None:
+def test_write_throughput_matches_the_link_that_the_quorum_needs(tmp_path: Path) -> None:
     bytes_per_s, value, seconds = 1e6, bytes(200_000), 8
     with Field(tmp_path, size=3, seed=2) as field:
         leader, other, down = field.by_rank()
@@ -67,14 +69,15 @@ def test_writes_come_at_the_pace_of_the_link_that_the_majority_needs(tmp_path: P
         ends = time.monotonic() + seconds
 
         def write(number: int) -> int:
-            # Every other one asks the follower, which has to pass its value on first.
+            # Half of the writers use the follower, which must first forward the value.
             with Rpc((leader, other)[number % 2].endpoint, timeout_s=10) as rpc:
                 count = 0
                 while time.monotonic() < ends:
                     try:
                         rpc.put(f"key {number}", value)
                     except grpc.RpcError as error:
-                        # On a busy machine a write may wait too long. It did not happen then.
+                        # On a busy host a write may be rejected for waiting too long; it then had
+                        # no effect.
                         assert error.details() == TOO_MANY_REQUESTS.message
                     else:
                         count += 1

@@ -1,4 +1,4 @@
-"""Starting wrong: each mistake gets a sentence and an exit code, and nothing is lost."""
+"""Startup errors produce a message and an exit code, and restarts lose no data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 
 def ends_with(server: Server, *patterns: str) -> int:
-    """Starts a server that must end by itself; its log must say all of this; the exit code."""
+    """Starts a server that must exit, checks its log for the patterns, and returns the exit
+    code."""
     server.start(wait=False)
     code = server.wait(20)
     log = server.log()
@@ -31,8 +32,8 @@ def ends_with(server: Server, *patterns: str) -> int:
     return code
 
 
-@pytest.mark.fresh  # so that a refusal is seen of what users start, imports and all
-def test_used_client_port(tmp_path: Path) -> None:
+@pytest.mark.fresh  # exercise the real startup, including imports
+def test_client_port_in_use(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         running = cluster.servers[0]
         _, peer, http = free_ports(3)
@@ -45,7 +46,7 @@ def test_used_client_port(tmp_path: Path) -> None:
             rpc.put("still", "alive")
 
 
-def test_used_peer_port(tmp_path: Path) -> None:
+def test_peer_port_in_use(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         running = cluster.servers[0]
         client, _, http = free_ports(3)
@@ -70,7 +71,7 @@ def test_data_directory_in_use(tmp_path: Path) -> None:
             rpc.put("still", "alive")
 
 
-def test_restart_keeps_what_was_written(tmp_path: Path) -> None:
+def test_restart_keeps_the_data(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
@@ -85,7 +86,7 @@ def test_restart_keeps_what_was_written(tmp_path: Path) -> None:
             assert rpc.put("k0", "again").header.revision == 52
 
 
-def test_sigterm_hands_leadership_over(tmp_path: Path) -> None:
+def test_sigterm_transfers_leadership(tmp_path: Path) -> None:
     patient = (f"--election-timeout={1000 * ELECTION_S}",)
     with make_cluster(tmp_path, size=3, extra=patient) as cluster:
         leader = leader_of(cluster)
@@ -93,13 +94,13 @@ def test_sigterm_hands_leadership_over(tmp_path: Path) -> None:
         assert leader.stop() == 0
         leader_of(cluster)
         took = time.monotonic() - began
-        assert took < ELECTION_S, "it waited for an election"
+        assert took < ELECTION_S, "the cluster waited for an election"
         follower = next(s for s in cluster.servers if s.running)
         with Rpc(follower.endpoint) as rpc:
             rpc.put("after", "handover")
 
 
-def test_damaged_log_is_refused_and_never_cut(tmp_path: Path) -> None:
+def test_corrupt_wal_is_rejected_and_never_truncated(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
@@ -117,7 +118,7 @@ def test_damaged_log_is_refused_and_never_cut(tmp_path: Path) -> None:
         assert ends_with(server, r"corrupt|damaged", segment.name, r"replace|member") != 0
         found = segment.stat()
         assert (found.st_size, found.st_mtime_ns) == (damaged.st_size, damaged.st_mtime_ns), (
-            "a damaged log must not be touched"
+            "a corrupt WAL must not be modified"
         )
         checked = subprocess.run(
             [*KVSTORE[:-1], "check", "--data-dir", str(server.data_dir)],

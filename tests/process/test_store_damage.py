@@ -1,24 +1,23 @@
-"""One flipped bit anywhere in a member's LMDB file: noticed, harmless, or unlike the others.
+"""A flipped bit in a member's LMDB file is detected, harmless, or changes the member's hash.
 
-Every kind of place in the file gets its turn: each table, branch, leaf and overflow pages, and of
-each page its header, pointers, free space, keys and values. After each flip, a process of its own
-reads everything that clients can read and members compare; then the member starts again and must
-have, from snapshot and log, what was there before.
+The flips cover every kind of region: each table; branch, leaf and overflow pages; and the header,
+pointers, free space, keys and values of each page. After each flip, a separate process reads
+everything that clients can read and members compare. The member then restarts and must recover its
+previous state from the snapshot and the log.
 
-How damage shows: a record, by its checksum, which covers its key; a key that a search goes past,
-by the records on both sides of where it should be; a lost table or revision, by what points to
-it. Some flips make LMDB itself abort, fault, or go on for ever: that ends the process, or has it
-ended, and serves nothing.
+Detection: a corrupt record fails its checksum, which also covers its key. A key that a search skips
+is detected from the records on both sides of its position, and a lost table or revision from the
+references to it. Some flips make LMDB abort, crash or loop forever; the process then exits or is
+killed, and serves nothing.
 
-What a read cannot notice: whole records hidden without a gap that shows, as by a shorter list of
-pointers in a page's header, or by a branch that leads to another sound page of the same table. Of
-those, what is missing from the history makes the member's hash differ from the others'. What is
-missing only from the index of keys, above the compact revision, does not; the long run counts
-how often that is, and fails if it is more than a few in a thousand.
+Limits: a read cannot detect whole records that vanish without a visible gap, for example through a
+shortened pointer list in a page header or a branch that points to another valid page of the same
+table. Records missing from the history make the member's hash differ from the others'. Records
+missing only from the key index, above the compact revision, do not. The long run counts those cases
+and fails if there are more than a few per thousand.
 
-What is not repaired by itself: a file that makes LMDB crash does so at every start, because a
-process that crashed is no reason to distrust the file. Moving the file away is
-(docs/how-to/operations.md).
+Manual repair: a file that crashes LMDB does so at every start, because a crash alone does not mark
+the file as untrusted. The operator must move it away (docs/how-to/operations.md).
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ from tests.sim.prng import Prng
 pytestmark = pytest.mark.process
 
 ROOT = Path(__file__).resolve().parents[2]
-FLIPS = 90  # each kind of place once
+FLIPS = 90  # one per kind of region
 
 
 class Campaign:
-    """A sound data directory, and a program that reads damaged copies of it."""
+    """A valid data directory and a subprocess that reads corrupted copies of it."""
 
     def __init__(self, directory: Path) -> None:
         self._sound = directory / "sound"
@@ -67,7 +66,7 @@ class Campaign:
         assert NOTICED not in self.truth.values()
         self.seen: Counter[str] = Counter()
         self.wrong: list[str] = []
-        """What was served wrongly, and nothing noticed it."""
+        """Wrong results that were served undetected."""
 
     def close(self) -> None:
         assert self._program.stdin is not None and self._program.stdout is not None
@@ -76,7 +75,7 @@ class Campaign:
         self._program.stdout.close()
 
     def flip(self, region: Region, at: int, bit: int) -> None:
-        """One flip: what it does, and that the next start is as if it had not been."""
+        """Flips one bit, classifies the effect, and verifies that the next start recovers."""
         copy = self._fresh()
         content = bytearray(self.content)
         content[at] ^= 1 << bit
@@ -86,7 +85,7 @@ class Campaign:
         if outcome == "harmless":
             return
         if not (outcome.startswith("noticed") or outcome == "refused at the start"):
-            # Nothing but the hash, or the crash, tells: an operator moves the file away.
+            # Only the hash or a crash reveals this, so an operator moves the file away.
             again = self._ask("restart", copy)
             self.seen["and again at the next start"] += again["outcome"] in ("crashed", "hung")
             (copy / self._store).unlink(missing_ok=True)
@@ -136,7 +135,7 @@ def campaign(tmp_path: Path) -> Iterator[Campaign]:
 
 
 def run_flips(campaign: Campaign, flips: int, seed: int) -> None:
-    """That many flips, the kinds of places in turn."""
+    """Runs `flips` flips, cycling through the kinds of regions."""
     by_kind: dict[tuple[str, str, str], list[Region]] = defaultdict(list)
     for region in regions(campaign.content):
         by_kind[region.kind].append(region)
@@ -147,7 +146,7 @@ def run_flips(campaign: Campaign, flips: int, seed: int) -> None:
     for number in range(flips):
         region = prng.pick(by_kind[kinds[number % len(kinds)]])
         campaign.flip(region, region.start + prng.below(region.end - region.start), prng.below(8))
-    print(flips, "flips in", len(kinds), "kinds of places:", dict(campaign.seen), campaign.wrong)
+    print(flips, "flips in", len(kinds), "kinds of regions:", dict(campaign.seen), campaign.wrong)
     counts.record("lmdb-flips", flips=flips, kinds=len(kinds), **campaign.seen)
 
 

@@ -1,4 +1,4 @@
-"""What an earlier version stored opens whole, is written on, and opens again."""
+"""Data written by earlier versions opens completely, accepts writes, and opens again."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ pytestmark = pytest.mark.process
 STORED = sorted((Path(__file__).parents[1] / "stored").glob("format-*/*.tar.xz"))
 
 
-def test_there_is_something() -> None:
+def test_stored_fixtures_exist() -> None:
     assert {path.name for path in STORED} == {"killed.tar.xz", "stopped.tar.xz"}
 
 
 @pytest.mark.parametrize("packed", STORED, ids=lambda path: f"{path.parent.name}-{path.name[:-7]}")
-def test_stored_data_opens_whole_and_lives_on(packed: Path, tmp_path: Path) -> None:
+def test_stored_data_opens_and_accepts_writes(packed: Path, tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path)
     server = cluster.servers[0]
     server.data_dir.mkdir(mode=0o700)
     with tarfile.open(packed) as archive:
-        archive.extractall(server.data_dir)  # without a filter, which Python 3.11.2 does not know
+        archive.extractall(server.data_dir)  # Python 3.11.2 has no `filter` argument
     assert check_data_dir(server.data_dir).clean
     expected = packed.with_name(packed.name.replace(".tar.xz", ".txt")).read_text()
-    # It advertises what it did then, and listens where there is room: it is alone.
+    # Advertise the original peer URL but listen on a free port, which works for a single member.
     server.advertised_peer_port = int(expected.partition(", voter, http://127.0.0.1:")[2][:5])
     server.cluster = f"{server.name}={server.peer_url}"
     try:
@@ -67,10 +67,10 @@ def test_stored_data_opens_whole_and_lives_on(packed: Path, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "directory", sorted({path.parent for path in STORED}), ids=lambda d: d.name
 )
-def test_a_stored_backup_is_restored_whole_and_so_is_one_of_today(
+def test_stored_backup_and_a_current_backup_restore_completely(
     directory: Path, tmp_path: Path
 ) -> None:
-    """The second is taken from what the first was restored to."""
+    """The current backup is taken from the cluster restored from the stored one."""
     expected = without_members((directory / "stopped.txt").read_text())
     backup = tmp_path / "0.db"
     backup.write_bytes(lzma.decompress((directory / "backup.db.xz").read_bytes()))
@@ -83,7 +83,7 @@ def test_a_stored_backup_is_restored_whole_and_so_is_one_of_today(
 
 
 def restored(backup: Path, directory: Path) -> Cluster:
-    """A cluster of one member that begins with the backup."""
+    """Returns a single-member cluster restored from the backup."""
     cluster = make_cluster(directory)
     (server,) = cluster.servers
     words = (f"--name={server.name}", f"--data-dir={server.data_dir}")
@@ -94,5 +94,5 @@ def restored(backup: Path, directory: Path) -> Cluster:
 
 
 def without_members(text: str) -> str:
-    """A restored cluster has members of its own, and no alarms."""
+    """Removes the lines that a restore changes: cluster ID, members and alarms."""
     return re.sub(r"^(cluster|member|alarm) .*\n", "", text, flags=re.M)

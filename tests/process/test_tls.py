@@ -1,4 +1,4 @@
-"""Servers that speak TLS: on each port, between members, and while certificates are replaced."""
+"""TLS on every port, between members, and during certificate rotation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.process
 
 
 def https(server: Server, ca: Authority, own: Issued, *more: str) -> tuple[str, ...]:
-    """The flags of a server whose client port speaks TLS and demands certificates."""
+    """Returns the flags for a client port with TLS and required client certificates."""
     url = f"https://127.0.0.1:{server.client_port}"
     return (
         f"--listen-client-urls={url}",
@@ -33,7 +33,7 @@ def https(server: Server, ca: Authority, own: Issued, *more: str) -> tuple[str, 
 
 
 def get(port: int, path: str, context: ssl.SSLContext | None, **headers: str) -> int:
-    """The status of an answer by HTTP/1.1; 0 if the server has ended the connection."""
+    """Returns the status of an HTTP/1.1 GET, or 0 if the server closed the connection."""
     kind = http.client.HTTPConnection if context is None else http.client.HTTPSConnection
     more = {} if context is None else {"context": context}
     connection = kind("127.0.0.1", port, timeout=30, **more)
@@ -53,7 +53,7 @@ def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def secured(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """One member; bob's certificate is revoked there."""
+    """A member with TLS that has bob's certificate on its revocation list."""
     directory = tmp_path_factory.mktemp("secured")
     (directory / "revoked").write_bytes(ca.revoke(issued(ca, "bob")))
     cluster = make_cluster(directory)
@@ -68,15 +68,15 @@ _issued: dict[str, Issued] = {}
 
 
 def issued(ca: Authority, name: str) -> Issued:
-    """One certificate for each name."""
+    """Returns the same certificate for the same name."""
     return _issued.setdefault(name, ca.issue(name))
 
 
-def test_every_port_of_clients_demands_a_good_certificate(secured: Server, ca: Authority) -> None:
+def test_every_client_port_requires_a_valid_certificate(secured: Server, ca: Authority) -> None:
     alice, bob = (client_context(ca.file, issued(ca, name)) for name in ("alice", "bob"))
     nobody = client_context(ca.file)
     for port in (secured.client_port, secured.client_port + 2):
-        # What the list of hosts guards against cannot happen with TLS.
+        # The host allowlist prevents DNS rebinding, which is not possible with TLS.
         assert get(port, "/version", alice, Host="evil.example") == 200
         assert (get(port, "/version", bob), get(port, "/version", nobody)) == (0, 0)
         with socket.create_connection(("127.0.0.1", port), timeout=30) as plain:
@@ -84,10 +84,10 @@ def test_every_port_of_clients_demands_a_good_certificate(secured: Server, ca: A
             assert plain.recv(100) == b""
     assert get(secured.http_port, "/health", None, Host="evil.example") == 421
     assert get(secured.http_port, "/health", None, Host="127.0.0.1:1") == 200
-    until(lambda: "rejected connection from 127.0.0.1:" in secured.log(), "a word in the log")
+    until(lambda: "rejected connection from 127.0.0.1:" in secured.log(), "the rejection is logged")
 
 
-def test_the_client_puts_and_watches_by_tls(secured: Server, ca: Authority) -> None:
+def test_client_puts_and_watches_over_tls(secured: Server, ca: Authority) -> None:
     alice = issued(ca, "alice")
     files = {"ca": str(ca.file), "cert": str(alice.cert), "key": str(alice.key)}
     with Client(f"https://{secured.endpoint}", **files) as client:
@@ -98,7 +98,7 @@ def test_the_client_puts_and_watches_by_tls(secured: Server, ca: Authority) -> N
 
 
 def members_by_tls(cluster: Cluster, own: dict[str, Issued], ca: Path) -> None:
-    """Sets the flags of a cluster whose members speak TLS with each other."""
+    """Configures TLS between the members."""
     for server in cluster.servers:
         mine = own[server.name]
         url = f"https://127.0.0.1:{server.peer_port}"
@@ -113,7 +113,7 @@ def members_by_tls(cluster: Cluster, own: dict[str, Issued], ca: Path) -> None:
         )
 
 
-def test_members_change_their_authority_without_a_gap(tmp_path: Path) -> None:
+def test_members_rotate_their_ca_without_downtime(tmp_path: Path) -> None:
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
     trusted = tmp_path / "trusted.pem"
     trusted.write_bytes(old.file.read_bytes())
@@ -131,12 +131,12 @@ def test_members_change_their_authority_without_a_gap(tmp_path: Path) -> None:
         for name, pair in own.items():
             pair.replace_by(new.issue(name))
         for server in cluster.servers[:2]:
-            # Every connection of this member is made anew.
+            # A restart reopens all connections of this member.
             server.stop()
             server.start()
             client.put("last", server.name)
             trust(new)
-        # The old authority counts no more: a member that comes with its certificate stays out.
+        # The old CA is no longer trusted, so a member with a certificate from it is rejected.
         last = cluster.servers[-1]
         last.stop()
         own[last.name].replace_by(old.issue(last.name))
@@ -150,8 +150,8 @@ def test_members_change_their_authority_without_a_gap(tmp_path: Path) -> None:
                 assert each.get("last").value == b"n2"
 
 
-def test_a_cluster_moves_to_tls_member_by_member(tmp_path: Path, ca: Authority) -> None:
-    """A port can serve both, and whoever calls in the wrong way is told."""
+def test_cluster_migrates_to_tls_one_member_at_a_time(tmp_path: Path, ca: Authority) -> None:
+    """A port can serve TLS and plaintext, and a member that uses the wrong scheme logs why."""
     cluster = make_cluster(tmp_path, size=2)
     one, two = cluster.servers
     own = {server.name: ca.issue(server.name) for server in cluster.servers}
@@ -164,7 +164,7 @@ def test_a_cluster_moves_to_tls_member_by_member(tmp_path: Path, ca: Authority) 
     try:
         for server in cluster.servers:
             server.start(wait=False)
-        until(lambda: "must begin with https://" in one.log(), "one reads what is wrong")
+        until(lambda: "must begin with https://" in one.log(), "the scheme mismatch is logged")
         two.stop()
         two.extra += (f"--listen-peer-urls=http://127.0.0.1:{two.peer_port}",)
         two.start(wait=False)
@@ -174,7 +174,7 @@ def test_a_cluster_moves_to_tls_member_by_member(tmp_path: Path, ca: Authority) 
         cluster.close()
 
 
-def test_a_certificate_of_its_own(tmp_path: Path) -> None:
+def test_auto_tls_generates_a_certificate(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path)
     (server,) = cluster.servers
     url = f"https://127.0.0.1:{server.client_port}"
@@ -186,7 +186,7 @@ def test_a_certificate_of_its_own(tmp_path: Path) -> None:
             client.put("a", "1")
 
 
-def test_nothing_starts_half_secured(tmp_path: Path, ca: Authority) -> None:
+def test_server_does_not_start_with_a_mismatched_key(tmp_path: Path, ca: Authority) -> None:
     (server,) = make_cluster(tmp_path).servers
     server.extra = https(server, ca, ca.issue("server"), f"--key-file={ca.issue('other').key}")
     server.start(wait=False)

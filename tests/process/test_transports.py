@@ -1,4 +1,4 @@
-"""Clients that leave in the middle of things, and floods: by real sockets."""
+"""Clients that disconnect mid-request, and request floods, over real sockets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A server with 30 MB in it."""
+    """A server that stores 30 MB."""
     with make_cluster(tmp_path_factory.mktemp("transports")) as cluster:
         with Rpc(cluster.servers[0].endpoint) as rpc:
             for number in range(30):
@@ -48,7 +48,7 @@ def one_watch(over: threading.Event) -> Iterator[bytes]:
 
 
 def test_stalled_and_abandoned_streams(server: Server) -> None:
-    """Snapshots and replays that stop being read, and whose clients then go without a word."""
+    """Clients stop reading snapshots and watch replays, and then disconnect abruptly."""
     files = open_files(server)
     leaving = threading.Event()
     channels = [channel(server) for _ in range(12)]
@@ -65,10 +65,10 @@ def test_stalled_and_abandoned_streams(server: Server) -> None:
         time.sleep(0.3)
     assert not bystander.failures
     assert bystander.held_up_s() < within_s(0.5)
-    until(lambda: open_files(server) <= files + 4, "what abandoned streams held is closed")
+    until(lambda: open_files(server) <= files + 4, "the abandoned streams' files are closed")
 
 
-def test_cancelled_calls_leave_nothing(server: Server) -> None:
+def test_canceled_calls_do_not_leak_memory(server: Server) -> None:
     request = rpc_pb2.PutRequest(key=b"c", value=bytes(1000)).SerializeToString()
 
     async def play(rounds: int) -> None:
@@ -90,8 +90,8 @@ def test_cancelled_calls_leave_nothing(server: Server) -> None:
 
 
 @pytest.mark.nightly
-def test_a_flood_of_large_writes_is_refused_beyond_the_bounds(server: Server) -> None:
-    """280 MB of puts at once: some succeed, others are told; memory stays within bounds."""
+def test_flood_of_large_writes_is_rejected_beyond_the_limit(server: Server) -> None:
+    """280 MB of concurrent puts: some succeed, the rest are rejected, and memory stays bounded."""
     request = rpc_pb2.PutRequest(key=b"flood", value=bytes(1_400_000)).SerializeToString()
     outcomes: Counter[str] = Counter()
 

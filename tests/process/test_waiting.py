@@ -1,4 +1,4 @@
-"""The measurements of one client that waits, with few calls: each of them comes to its figures."""
+"""Runs the single-client latency benchmark briefly and checks that it produces all results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 
 @pytest.mark.nightly
-def test_calls_their_limit_and_the_steps_of_a_put(tmp_path: Path) -> None:
+def test_latency_benchmark_reports_calls_lower_bound_and_put_stages(tmp_path: Path) -> None:
     require("etcd")
     told = tmp_path / "figures.json"
     words = ["--scale=0.01", f"--directory={tmp_path}", f"--json={told}"]

@@ -1,4 +1,4 @@
-"""Watches on a real cluster: many, slow, resumed, across leaders and snapshots; never a gap."""
+"""Watches on a real cluster have no gaps: many, slow or resumed, across leaders and snapshots."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 WATCH = "/etcdserverpb.Watch/Watch"
 LARGE_EVENTS = 400
-"""Of 50 kB: more than a stalled stream's queue and sockets hold."""
+"""Number of 50 kB events, which exceeds a stalled stream's queue and socket buffers."""
 CONNECTIONS = 500 if os.environ.get(QUIET) else 150
 
 
@@ -57,7 +57,7 @@ def followers(cluster: Cluster, leader: Server) -> list[Server]:
 
 
 class Follower:
-    """Watches a prefix and follows it from member to member; keeps what it saw, in order."""
+    """Watches a prefix, fails over between members, and records the events in order."""
 
     def __init__(self, servers: list[Server], prefix: bytes) -> None:
         self.seen: list[tuple[int, bytes, bytes]] = []
@@ -109,7 +109,7 @@ class Follower:
 
 
 def history(rpc: Rpc, prefix: str, first: int, last: int) -> list[tuple[int, bytes, bytes]]:
-    """What a watch must have shown of `prefix`, asked revision by revision in one replay."""
+    """Returns the events under `prefix` from revision `first` to `last`, using a single replay."""
     stream = Client(rpc.channel).watch_stream()
     end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
     stream.send(create(prefix.encode(), end.encode(), start_revision=first))
@@ -129,7 +129,7 @@ def test_two_hundred_watchers_on_one_stream(cluster: Cluster, leader: Server) ->
             client = Client(connection)
             stream = client.watch_stream()
             for number in range(200):
-                # Half of them the same prefix, half one key each.
+                # Half watch the same prefix, and the other half one key each.
                 stream.send(
                     create(b"many/", b"many0") if number % 2 else create(b"many/%d" % number)
                 )
@@ -183,7 +183,7 @@ def test_fifty_streams_each_see_everything(cluster: Cluster, leader: Server) -> 
     asyncio.run(play())
 
 
-def test_a_slow_reader_delays_nobody_and_loses_nothing(tmp_path: Path) -> None:
+def test_slow_reader_loses_nothing_and_does_not_delay_others(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         value = bytes(50_000)
@@ -206,7 +206,8 @@ def test_a_slow_reader_delays_nobody_and_loses_nothing(tmp_path: Path) -> None:
             print(f"p99 {p99_s(delays) * 1000:.0f} ms, memory {grown:+.0f} MiB")
             assert p99_s(delays) < within_s(0.3)
             assert slow_watchers(server) == 1
-            # 20 MB of events; the slow one's 128 responses and what the sockets hold stay behind.
+            # 20 MB of events, of which only the slow reader's 128 responses and socket buffers are
+            # retained.
             assert grown < 60
             keys = []
             while len(keys) < LARGE_EVENTS:
@@ -217,7 +218,7 @@ def test_a_slow_reader_delays_nobody_and_loses_nothing(tmp_path: Path) -> None:
 
 
 def slow_watchers(server: Server) -> int:
-    """Watchers that are behind."""
+    """Returns the number of lagging watchers."""
     return int(metric(server.http, "etcd_debugging_mvcc_slow_watcher_total"))
 
 
@@ -227,8 +228,8 @@ def requests(first: Any, until: threading.Event) -> Iterator[bytes]:
 
 
 @pytest.mark.slow
-def test_watching_goes_on_when_members_die(cluster: Cluster, leader: Server) -> None:
-    """The watcher's own member is killed, then the leader: no gap, nothing twice."""
+def test_watch_resumes_when_members_die(cluster: Cluster, leader: Server) -> None:
+    """Kills the watcher's member and then the leader. There must be no gaps or duplicates."""
     first, second = followers(cluster, leader)
     with Follower([first, second, leader], b"die/") as watcher, Rpc(second.endpoint) as rpc:
         revisions = []
@@ -255,7 +256,7 @@ def test_watching_goes_on_when_members_die(cluster: Cluster, leader: Server) -> 
     assert {each[0] for each in expected} >= set(revisions)
 
 
-def test_a_followers_stream_lives_through_a_leader_change(cluster: Cluster, leader: Server) -> None:
+def test_watch_on_a_follower_survives_a_leader_change(cluster: Cluster, leader: Server) -> None:
     follower, other = followers(cluster, leader)
     with channel(follower) as connection, Rpc(other.endpoint, timeout_s=2) as rpc:
         stream = Client(connection).watch_stream()
@@ -279,10 +280,10 @@ def test_a_followers_stream_lives_through_a_leader_change(cluster: Cluster, lead
 
 
 @pytest.mark.nightly
-def test_a_stream_lives_through_its_members_snapshot(cluster: Cluster, leader: Server) -> None:
-    """The member sleeps, the log it needs is dropped, it gets a snapshot: its watchers get all.
+def test_watch_survives_a_snapshot_install_on_its_member(cluster: Cluster, leader: Server) -> None:
+    """A suspended member must catch up by snapshot, and its watchers still receive every event.
 
-    A part of the log is dropped when a few snapshots more have been made.
+    The log that it needs is dropped only after several more snapshots.
     """
     follower = followers(cluster, leader)[0]
     installed = follower.log().count("installed snapshot")
@@ -316,7 +317,9 @@ def test_a_stream_lives_through_its_members_snapshot(cluster: Cluster, leader: S
         assert len(seen[0]) == sum(batches) + 1
         assert [key for _, key in seen[1]] == [b"snap/1"] * len(seen[1])
         stream.cancel()
-    assert follower.log().count("installed snapshot") > installed, "the log was enough"
+    assert follower.log().count("installed snapshot") > installed, (
+        "the member caught up without a snapshot"
+    )
 
 
 async def put_many(server: Server, count: int) -> None:
@@ -341,7 +344,7 @@ def test_progress_and_compaction_on_every_member(cluster: Cluster, leader: Serve
     for server in cluster.servers:
         with channel(server) as connection:
             client = Client(connection)
-            client.range(b"comp/1")  # linearizable: this member has the compaction
+            client.range(b"comp/1")  # linearizable, so this member has applied the compaction
             stream = client.watch_stream()
             stream.send(create(b"comp/", b"comp0", start_revision=old))
             assert stream.receive().created
@@ -372,7 +375,7 @@ def test_periodic_progress(tmp_path: Path) -> None:
 
 
 def test_hundreds_of_connections_with_a_watch_each(tmp_path: Path) -> None:
-    """And one that never reads; memory stays bounded, and is given back."""
+    """Includes a watch that is never read. Memory must stay bounded and be released afterward."""
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:

@@ -1,6 +1,6 @@
-"""Every door, every kind of caller: what is guarded is told to those alone who may know it.
+"""Access control on every listener: protected data reaches only authorized callers.
 
-`DOORS` has a row for each flag by which a member listens. A flag without one fails the test.
+`LISTENERS` has an entry for each `--listen-*` flag. A flag without an entry fails the test.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from tests.unit.security.doorstep import client_context
 pytestmark = pytest.mark.process
 
 HIDDEN = "10.11.12.13"
-"""The address of an instance that only some may know."""
+"""The address of an instance that only some users may read."""
 INSTANCE = b"/kvstore/services/default/vault/v1"
 
 
 class Caller(NamedTuple):
-    """Who knocks: a certificate, and what it says of its user."""
+    """A client certificate and the user's credentials."""
 
     certificate: Issued
     token: str = ""
@@ -39,7 +39,7 @@ class Caller(NamedTuple):
 
 
 class House(NamedTuple):
-    """A member with all its doors."""
+    """A member with all listeners enabled."""
 
     server: Server
     ca: Authority
@@ -107,7 +107,7 @@ def eureka_told(house: House, caller: Caller) -> bytes:
 
 
 def dns_told(house: House, _caller: Caller) -> bytes:
-    """It knows nobody: everybody is told what the user of --dns-user may read."""
+    """DNS has no authentication: all clients get what the user in --dns-user may read."""
     question = dns.message.make_query("vault.default.svc.kv.local", "A")
     answer = dns.query.udp(question, "127.0.0.1", port=house.ports["listen-dns"], timeout=15)
     return answer.to_text().encode()
@@ -140,10 +140,10 @@ DOORS: dict[str, tuple[Callable[[House, Caller], bytes], ...]] = {
     "listen-peer-urls": (peers_told,),
 }
 KNOWS_NOBODY = ("listen-dns", "listen-metrics-urls", "listen-peer-urls")
-"""They tell nothing guarded to anybody."""
+"""Listeners that never return protected data."""
 
 
-def test_every_door_has_a_row() -> None:
+def test_every_listener_is_covered() -> None:
     listening = {flag.name for flag in FLAGS if flag.name.startswith("listen-")}
     assert {*DOORS, "listen-curve-preferences"} >= listening
 
@@ -188,7 +188,10 @@ def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
 
 
 def make_users(client: Client) -> dict[str, str]:
-    """Alice may read the instance, and eve nothing; their tokens. A password is its user's name."""
+    """Creates alice, with read access to the instance, and eve, with none. Returns the tokens.
+
+    Passwords equal user names.
+    """
     client.call(users.role_add("vault"))
     folder = b"/kvstore/services/default/vault/"
     client.call(users.role_grant_permission("vault", folder, read=True, prefix=True))
@@ -203,7 +206,7 @@ def make_users(client: Client) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_only_who_may_know_is_told(house: House, door: str) -> None:
+def test_only_authorized_callers_can_read(house: House, door: str) -> None:
     for told in DOORS[door]:
         seen = {name: HIDDEN.encode() in told(house, it) for name, it in house.callers.items()}
         knows_somebody = door not in KNOWS_NOBODY
