@@ -155,7 +155,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         f"--{name}={'http://' if name.endswith('-urls') else ''}127.0.0.1:{port}"
         for name, port in more.items()
     ]
-    with make_cluster(tmp_path_factory.mktemp("doors"), extra=extra) as cluster:
+    with make_cluster(tmp_path_factory.mktemp("listeners"), extra=extra) as cluster:
         server = cluster.servers[0]
         deadline = time.monotonic() + 10
         while len(found := listeners(server)) < len(flags) and time.monotonic() < deadline:

@@ -312,7 +312,7 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("words", "sentence"),
+    ("words", "message"),
     [
         ((), "no source specified"),
         (("--from=consul",), "--from and URL"),
@@ -323,8 +323,8 @@ def test_import_from_kvstore_consul_and_eureka_apis(cluster: Cluster, tmp_path: 
     ],
 )
 def test_invalid_arguments_are_rejected(
-    cluster: Cluster, words: tuple[str, ...], sentence: str
+    cluster: Cluster, words: tuple[str, ...], message: str
 ) -> None:
     _, err = asyncio.run(run(cluster, *words, code=128))
-    assert sentence in err
+    assert message in err
     assert "secret" not in err

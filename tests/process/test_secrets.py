@@ -92,8 +92,8 @@ def auth(name: str, /, **fields: Any) -> Unary[Any]:
 
 
 @pytest.fixture(scope="module")
-def doors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
-    directory = tmp_path_factory.mktemp("doors")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
+    directory = tmp_path_factory.mktemp("secured")
     ca = Authority(directory / "ca")
     own = ca.issue("server")
     keys = directory / "ca" / "secrets.keys"
@@ -117,39 +117,41 @@ def doors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
         yield found
 
 
-def test_certificate_name_authenticates_grpc_and_is_rejected_by_the_json_api(doors: Doors) -> None:
+def test_certificate_name_authenticates_grpc_and_is_rejected_by_the_json_api(
+    secured: Doors,
+) -> None:
     """As in etcd, a CommonName that would have no effect is rejected instead of ignored."""
-    with doors.client(own=doors.root) as client:
+    with secured.client(own=secured.root) as client:
         client.put("a", "1")
     login = '{"name":"root","password":"word-of-root"}'
-    status, text = doors.json("/v3/auth/authenticate", login)
+    status, text = secured.json("/v3/auth/authenticate", login)
     assert status == 200
     token = json.loads(text)["token"]
     key = '{"key":"YQ=="}'
-    assert doors.json("/v3/kv/range", key, Authorization=token)[0] == 200
-    assert doors.json("/v3/kv/range", key)[0] == 400
+    assert secured.json("/v3/kv/range", key, Authorization=token)[0] == 200
+    assert secured.json("/v3/kv/range", key)[0] == 400
     for path in ("/v3/kv/range", "/v3/auth/authenticate", "/v3/nothing"):
-        status, text = doors.json(path, key, doors.root, Authorization=token)
+        status, text = secured.json(path, key, secured.root, Authorization=token)
         assert (status, text[: len(_NAMED)]) == (400, _NAMED), path
 
 
-def test_secrets_are_stored_and_support_key_rotation(doors: Doors) -> None:
-    root: dict[str, Any] = {"own": doors.root}
-    assert doors.command("secret", "put", "db", given=b"word-of-db\n", **root) == (0, b"OK\n")
-    assert doors.command("secret", "get", "db", **root) == (0, b"word-of-db\n")
-    with doors.client(own=doors.root) as client:
+def test_secrets_are_stored_and_support_key_rotation(secured: Doors) -> None:
+    root: dict[str, Any] = {"own": secured.root}
+    assert secured.command("secret", "put", "db", given=b"word-of-db\n", **root) == (0, b"OK\n")
+    assert secured.command("secret", "get", "db", **root) == (0, b"word-of-db\n")
+    with secured.client(own=secured.root) as client:
         client.call(secrets.put("other", "x"))
         stored = client.get("/kvstore/secrets/db")
         assert stored is not None
         before = client.call(secrets.secrets())
-        first = doors.keys.read_text()
-        doors.keys.write_text(base64.b64encode(b"the second of the members' keys.").decode())
+        first = secured.keys.read_text()
+        secured.keys.write_text(base64.b64encode(b"the second of the members' keys.").decode())
         with pytest.raises(KvError, match=f"encryption key {before['db']}"):
             client.call(secrets.get("db"))
-        with doors.keys.open("a") as file:
+        with secured.keys.open("a") as file:
             file.write(f"\n{first}\n")
         assert client.call(secrets.get("db")) == b"word-of-db\n"
-        code, said = doors.command("secret", "reseal", **root)
+        code, said = secured.command("secret", "reseal", **root)
         assert (code, said[:16]) == (0, b"2 re-encrypted; ")
         assert client.call(secrets.reseal()) == 0
         after = client.call(secrets.secrets())
@@ -159,46 +161,46 @@ def test_secrets_are_stored_and_support_key_rotation(doors: Doors) -> None:
         client.put("/kvstore/secrets/mine", stored.value)
         with pytest.raises(KvError, match="encrypted under another name"):
             client.call(secrets.get("mine"))
-        assert doors.command("secret", "delete", "mine", **root) == (0, b"1\n")
+        assert secured.command("secret", "delete", "mine", **root) == (0, b"1\n")
 
 
-def test_no_secret_is_leaked(doors: Doors) -> None:
+def test_no_secret_is_leaked(secured: Doors) -> None:
     """Checks logs, store files, HTTP endpoints, error messages and command output."""
     words = ["word-of-root", "word-of-al", "new-of-al", "word-of-db", "wrong-word", "junk-token"]
-    server = doors.server
-    with doors.client(user="root", password="word-of-root") as client:
+    server = secured.server
+    with secured.client(user="root", password="word-of-root") as client:
         client.call(auth("UserAdd", name="al", password="word-of-al"))
         client.call(auth("UserChangePassword", name="al", password="new-of-al"))
         with pytest.raises(KvError):
             client.call(auth("UserAdd", name="al", password="word-of-al"))
         client.call(secrets.put("db", "word-of-db"))
         create = Method("/kvstore.auth.v1.Tokens/Create", tokens_pb2.CreateTokenResponse)
-        request = tokens_pb2.CreateTokenRequest(name="lasting", user="root")
+        request = tokens_pb2.CreateTokenRequest(name="long-lived", user="root")
         lasting = client.call(Unary(create, request, Effect.WRITE, lambda made: made.secret))
     body = '{"name":"root","password":"word-of-root"}'
-    login = json.loads(doors.json("/v3/auth/authenticate", body)[1])["token"]
+    login = json.loads(secured.json("/v3/auth/authenticate", body)[1])["token"]
     words += [lasting, login.split(".")[0]]
     added = '{"name":"json","password":"json-word"}'  # no options, which used to crash etcd
-    assert doors.json("/v3/auth/user/add", added, Authorization=lasting)[0] == 200
+    assert secured.json("/v3/auth/user/add", added, Authorization=lasting)[0] == 200
     words.append("json-word")
-    doors.said.clear()
+    secured.said.clear()
     for wrong in ('{"name":"root","password":"wrong-word"}', '{"name":"wrong-word"}', body[:-1]):
-        assert doors.json("/v3/auth/authenticate", wrong)[0] == 400
+        assert secured.json("/v3/auth/authenticate", wrong)[0] == 400
     for token in ("junk-token", "Bearer junk-token", lasting, login):
-        doors.json("/v3/kv/range", '{"key":"YQ=="}', Authorization=token)
-    assert doors.command("defrag", "--user=root:word-of-root")[0] == 0
-    assert doors.command("defrag", "--user=root", "--password=wrong-word")[0] != 0
+        secured.json("/v3/kv/range", '{"key":"YQ=="}', Authorization=token)
+    assert secured.command("defrag", "--user=root:word-of-root")[0] == 0
+    assert secured.command("defrag", "--user=root", "--password=wrong-word")[0] != 0
     for page in ("/metrics", "/health", "/readyz?verbose"):
         connection = http.client.HTTPConnection("127.0.0.1", server.http_port, timeout=30)
         connection.request("GET", page, headers={"Authorization": login})
-        doors.said.append(connection.getresponse().read())
+        secured.said.append(connection.getresponse().read())
         connection.close()
     server.stop()
     files = [path for path in server.directory.rglob("*") if path.is_file()]
     assert server.log_path in files
     assert "as user 'root' failed" in server.log()
-    told = b"".join([*doors.said, *(path.read_bytes() for path in files)])
-    key = doors.keys.read_text().splitlines()[0]
+    told = b"".join([*secured.said, *(path.read_bytes() for path in files)])
+    key = secured.keys.read_text().splitlines()[0]
     for word in (*words, key):
         raw = word.encode()
         for form in (raw, base64.b64encode(raw).rstrip(b"="), raw.hex().encode()):

@@ -212,7 +212,7 @@ def test_drain_and_undo_for_all_instances_of_a_host(shell: Shell) -> None:
 
 
 def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: Path) -> None:
-    told = tmp_path / "told"
+    told = tmp_path / "instances"
     script = f"""cat > {told}.new; trap 'echo stopped; exit 9' TERM; trap 'echo hello' USR1
         echo $KVSTORE_CHANGED: $FRONT_ADDRESSES; mv {told}.new {told}
         while test "$FRONT_ADDRESSES" = 127.0.0.1:90; do sleep 0.05; done"""

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 @pytest.mark.nightly
 def test_latency_benchmark_reports_calls_lower_bound_and_put_stages(tmp_path: Path) -> None:
     require("etcd")
-    told = tmp_path / "figures.json"
+    told = tmp_path / "results.json"
     words = ["--scale=0.01", f"--directory={tmp_path}", f"--json={told}"]
     run = subprocess.run(
         [sys.executable, "-m", "benchmarks.waiting", *words],

@@ -48,8 +48,8 @@ class House(NamedTuple):
 
 
 def by_http(port: int, path: str, body: Any = None, **headers: str) -> Callable[..., bytes]:
-    def ask(house: House, caller: Caller, extra: dict[str, str]) -> bytes:
-        context = client_context(house.ca.file, caller.certificate)
+    def ask(member: House, caller: Caller, extra: dict[str, str]) -> bytes:
+        context = client_context(member.ca.file, caller.certificate)
         connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=context)
         try:
             method = "GET" if body is None else "POST"
@@ -64,26 +64,26 @@ def by_http(port: int, path: str, body: Any = None, **headers: str) -> Callable[
     return ask
 
 
-def json_told(port: int, house: House, caller: Caller) -> bytes:
+def json_told(port: int, member: House, caller: Caller) -> bytes:
     key = {"key": base64.b64encode(INSTANCE).decode()}
     extra = {"Authorization": caller.token} if caller.token else {}
-    found = by_http(port, "/v3/kv/range", key)(house, caller, extra)
+    found = by_http(port, "/v3/kv/range", key)(member, caller, extra)
     kvs = json.loads(found).get("kvs") if found else None
     return base64.b64decode(kvs[0]["value"]) if kvs else b""
 
 
-def api_told(port: int, house: House, caller: Caller) -> bytes:
+def api_told(port: int, member: House, caller: Caller) -> bytes:
     extra = {"Authorization": f"Bearer {caller.token}"} if caller.token else {}
-    return by_http(port, "/api/v1/services/vault")(house, caller, extra)
+    return by_http(port, "/api/v1/services/vault")(member, caller, extra)
 
 
-def grpc_told(house: House, caller: Caller) -> bytes:
+def grpc_told(member: House, caller: Caller) -> bytes:
     own = caller.certificate
     credentials = grpc.ssl_channel_credentials(
-        house.ca.file.read_bytes(), own.key.read_bytes(), own.cert.read_bytes()
+        member.ca.file.read_bytes(), own.key.read_bytes(), own.cert.read_bytes()
     )
     metadata = (("token", caller.token),) if caller.token else ()
-    with grpc.secure_channel(house.server.endpoint, credentials) as channel:
+    with grpc.secure_channel(member.server.endpoint, credentials) as channel:
         ask = channel.unary_unary("/etcdserverpb.KV/Range")
         try:
             request = rpc_pb2.RangeRequest(key=INSTANCE).SerializeToString()
@@ -93,45 +93,45 @@ def grpc_told(house: House, caller: Caller) -> bytes:
     return rpc_pb2.RangeResponse.FromString(answer).kvs[0].value
 
 
-def consul_told(house: House, caller: Caller) -> bytes:
-    ask = by_http(house.ports["listen-consul"], "/v1/health/service/vault")
+def consul_told(member: House, caller: Caller) -> bytes:
+    ask = by_http(member.ports["listen-consul"], "/v1/health/service/vault")
     extra = {"X-Consul-Token": caller.token} if caller.token else {}
-    return ask(house, caller, extra)
+    return ask(member, caller, extra)
 
 
-def eureka_told(house: House, caller: Caller) -> bytes:
-    ask = by_http(house.ports["listen-eureka"], "/eureka/apps/VAULT", Accept="application/json")
+def eureka_told(member: House, caller: Caller) -> bytes:
+    ask = by_http(member.ports["listen-eureka"], "/eureka/apps/VAULT", Accept="application/json")
     login = base64.b64encode(caller.password.encode()).decode()
     extra = {"Authorization": f"Basic {login}"} if caller.password else {}
-    return ask(house, caller, extra)
+    return ask(member, caller, extra)
 
 
-def dns_told(house: House, _caller: Caller) -> bytes:
+def dns_told(member: House, _caller: Caller) -> bytes:
     """DNS has no authentication: all clients get what the user in --dns-user may read."""
     question = dns.message.make_query("vault.default.svc.kv.local", "A")
-    answer = dns.query.udp(question, "127.0.0.1", port=house.ports["listen-dns"], timeout=15)
+    answer = dns.query.udp(question, "127.0.0.1", port=member.ports["listen-dns"], timeout=15)
     return answer.to_text().encode()
 
 
-def metrics_told(house: House, _caller: Caller) -> bytes:
-    connection = http.client.HTTPConnection("127.0.0.1", house.server.http_port, timeout=30)
+def metrics_told(member: House, _caller: Caller) -> bytes:
+    connection = http.client.HTTPConnection("127.0.0.1", member.server.http_port, timeout=30)
     connection.request("GET", "/metrics")
     return connection.getresponse().read()
 
 
-def peers_told(house: House, caller: Caller) -> bytes:
-    return by_http(house.server.peer_port, "/v3/kv/range", {})(house, caller, {})
+def peers_told(member: House, caller: Caller) -> bytes:
+    return by_http(member.server.peer_port, "/v3/kv/range", {})(member, caller, {})
 
 
-def http_port(house: House) -> int:
-    return house.ports["listen-client-http-urls"]
+def http_port(member: House) -> int:
+    return member.ports["listen-client-http-urls"]
 
 
-DOORS: dict[str, tuple[Callable[[House, Caller], bytes], ...]] = {
+LISTENERS: dict[str, tuple[Callable[[House, Caller], bytes], ...]] = {
     "listen-client-urls": (grpc_told,),
     "listen-client-http-urls": (
-        lambda house, caller: json_told(http_port(house), house, caller),
-        lambda house, caller: api_told(http_port(house), house, caller),
+        lambda member, caller: json_told(http_port(member), member, caller),
+        lambda member, caller: api_told(http_port(member), member, caller),
     ),
     "listen-consul": (consul_told,),
     "listen-eureka": (eureka_told,),
@@ -145,12 +145,12 @@ KNOWS_NOBODY = ("listen-dns", "listen-metrics-urls", "listen-peer-urls")
 
 def test_every_listener_is_covered() -> None:
     listening = {flag.name for flag in FLAGS if flag.name.startswith("listen-")}
-    assert {*DOORS, "listen-curve-preferences"} >= listening
+    assert {*LISTENERS, "listen-curve-preferences"} >= listening
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
-    directory = tmp_path_factory.mktemp("house")
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
+    directory = tmp_path_factory.mktemp("member")
     ca = Authority(directory / "ca")
     good, revoked, own = (ca.issue(name) for name in ("good", "revoked", "server"))
     (directory / "crl").write_bytes(ca.revoke(revoked))
@@ -178,7 +178,7 @@ def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
             client.put(INSTANCE, json.dumps(value))
             tokens = make_users(client)
         callers = {
-            "nobody": Caller(good),
+            "anonymous": Caller(good),
             "wrong": Caller(good, "wrong", "alice:wrong"),
             "eve": Caller(good, tokens["eve"], "eve:eve"),
             "revoked": Caller(revoked, tokens["alice"], "alice:alice"),
@@ -205,9 +205,9 @@ def make_users(client: Client) -> dict[str, str]:
     return tokens
 
 
-@pytest.mark.parametrize("door", DOORS)
-def test_only_authorized_callers_can_read(house: House, door: str) -> None:
-    for told in DOORS[door]:
-        seen = {name: HIDDEN.encode() in told(house, it) for name, it in house.callers.items()}
-        knows_somebody = door not in KNOWS_NOBODY
-        assert seen == {**dict.fromkeys(house.callers, False), "alice": knows_somebody}
+@pytest.mark.parametrize("listener", LISTENERS)
+def test_only_authorized_callers_can_read(member: House, listener: str) -> None:
+    for told in LISTENERS[listener]:
+        seen = {name: HIDDEN.encode() in told(member, it) for name, it in member.callers.items()}
+        knows_somebody = listener not in KNOWS_NOBODY
+        assert seen == {**dict.fromkeys(member.callers, False), "alice": knows_somebody}
