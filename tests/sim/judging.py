@@ -1,4 +1,4 @@
-"""Hands what clients saw to the checkers of `tests.linear`, with the event log as witness."""
+"""Runs the checkers of `tests.linear` on client histories, with the event log as the witness."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ __all__ = ("EndedCluster", "judge")
 
 _STATES_MAX: Final = 200_000
 _REGISTRY: Final = (b"/kvstore/", b"a-lock/")
-"""Keys of the registry, and of the lock service."""
+"""The key prefixes of the registry and the lock service."""
 _OTHERS: Final = -2
-"""The client of what these services wrote."""
+"""The client ID to which these services' writes are attributed."""
 
 Log = Sequence[tuple[int, tuple[Event, ...]]]
 
 
 class EndedCluster(NamedTuple):
-    """The history of a cluster that a disaster has ended."""
+    """The history of a cluster that was replaced in disaster recovery."""
 
     at_ns: int
     chronicle: Chronicle
@@ -51,7 +51,7 @@ def judge(
     watches: Sequence[WatchRecord],
     ended: EndedCluster | None = None,
 ) -> None:
-    """A finding of any checker is a violation; a search that gives up is counted.
+    """Reports any checker failure as a violation, and counts inconclusive searches.
 
     After a disaster there are two histories. The second one starts with the writes that survived.
     """
@@ -62,7 +62,7 @@ def judge(
     split_ns = ended.at_ns + 20 * MS
     before = [op for op in history if op.call <= split_ns]
     answered = [record for record in watches if record.responses]
-    # A write may be acknowledged when it is committed, and the cluster may end before applying it.
+    # A write can be acknowledged on commit, and the cluster may be lost before applying it.
     last = ended.chronicle.revision
     _judge(
         world,
@@ -86,8 +86,8 @@ def _unknown(op: Operation) -> Operation:
 
 
 def _survivors(history: Sequence[Operation], revision: int, last: int) -> Iterator[Operation]:
-    """The operations that a new cluster may have inherited. It shares the history up to `revision`
-    with the old one, which applied nothing after `last`."""
+    """Yields the operations that a new cluster may have inherited. It shares the history up to
+    `revision` with the old one, which applied nothing after `last`."""
     for op in history:
         if op.outcome is Outcome.UNKNOWN:
             yield op
@@ -118,7 +118,7 @@ def _judge(
 
 
 def _unleased(events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """What the registry did, without its leases, which no client of this history knows."""
+    """Strips leases from registry events, because no client in this history knows them."""
     return tuple(
         replace(event, kv=replace(event.kv, lease=0), prev=None)
         if event.kv.key.startswith(_REGISTRY)
@@ -128,9 +128,10 @@ def _unleased(events: tuple[Event, ...]) -> tuple[Event, ...]:
 
 
 def _of_the_registry(history: Sequence[Operation], log: Log) -> list[Operation]:
-    """The registry's revisions as transactions of which nobody was told the outcome.
+    """Returns the registry's revisions as transactions with unknown outcomes.
 
-    Invariants of its own judge the registry; here it only makes revisions among those of others.
+    The registry has its own invariants. Here its writes only account for the revisions that they
+    use.
     """
     called: dict[int, int] = {}
     for op in history:
@@ -141,7 +142,8 @@ def _of_the_registry(history: Sequence[Operation], log: Log) -> list[Operation]:
     for revision, events in log:
         earliest = max(earliest, called.get(revision, 0))
         if all(event.kv.key.startswith(_REGISTRY) for event in events):
-            # Made for this place: elsewhere a deletion of what is not there would fit as well.
+            # Pin the transaction to this revision. Otherwise, deleting a missing key could match
+            # anywhere.
             compares = tuple(
                 Compare(event.kv.key, "mod", "=", event.prev.mod if event.prev else 0)
                 for event in events

@@ -1,7 +1,7 @@
-"""The connection that a member keeps to one other: dialled for ever, and what it carries.
+"""A simulated peer connection that reconnects indefinitely.
 
-Everything unsent is lost with the connection. What is on its way on one connection is delayed,
-and, as the seed has it, lost, doubled, replayed and put out of order.
+Unsent messages are lost when the connection closes. Messages in flight are delayed and, depending
+on the seed, lost, duplicated, replayed or reordered.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _PING_TIMEOUT_NS: Final = int(PING_TIMEOUT_S * SECOND)
 _RECONNECT_MIN_NS: Final = 50 * MS
 _RECONNECT_MAX_NS: Final = int(RECONNECT_MAX_S * SECOND)
 _REPLAYED_FROM: Final = 16
-"""How many of the last messages of a connection may be delivered once more."""
+"""The number of recent messages on a connection that may be replayed."""
 
 
 def settle(future: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
-    """Gives a future its outcome, unless it has one."""
+    """Sets a future's result or exception unless it is already done."""
     if future.done():
         return
     if error is not None:
@@ -42,7 +42,7 @@ def settle(future: asyncio.Future[Any], value: Any, error: BaseException | None)
 
 
 def _brief(message: Message) -> str:
-    """A message for the trace."""
+    """Formats a message for the trace."""
     fields = [
         str(len(field)) if isinstance(field, list | tuple | bytes) else str(field)
         for field in message[2:]
@@ -51,7 +51,7 @@ def _brief(message: Message) -> str:
 
 
 class Link:
-    """The connection that a member keeps to one other."""
+    """One member's connection to one peer."""
 
     def __init__(self, transport: SimTransport, peer_id: int, urls: Sequence[str]) -> None:
         self.transport = transport
@@ -59,7 +59,7 @@ class Link:
         self.urls = tuple(urls)
         self.connected_at: float | None = None
         self.serial = 0
-        """Which connection this is; whatever belongs to an earlier one is void."""
+        """The connection generation. Events from earlier generations are ignored."""
         self._network = transport.network
         self._process = transport.process
         self._peer: SimTransport | None = None
@@ -70,7 +70,7 @@ class Link:
         self._last_arrival_ns = 0
         self._recent: list[bytes] = []
         self._large = outbox.Outbox()
-        """What waits for a narrow place."""
+        """Large messages that wait for bandwidth on a throttled link."""
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._calls_made = 0
         self._silent_since_ns = 0
@@ -78,16 +78,15 @@ class Link:
 
     @property
     def connected(self) -> bool:
-        """Whether there is a connection."""
         return self._peer is not None
 
     def connected_to(self, peer: SimTransport | None) -> bool:
-        """Whether there is a connection, and it leads to this incarnation."""
+        """Returns whether the link is connected to this incarnation of the peer."""
         return peer is not None and self._peer is peer
 
     @property
     def target_name(self) -> str:
-        """The machine that the link leads to; empty when nobody has the address."""
+        """The name of the target host, or an empty string if no host has the address."""
         process = self._network.at_url.get(self.urls[0])
         return process.name if process is not None else ""
 
@@ -98,7 +97,7 @@ class Link:
         self._process.later(delay_ns, self._dial, self._dial_serial)
 
     def nudge(self) -> None:
-        """The peer gave a sign of life: dialling it again is worth while now."""
+        """Redials immediately, because the peer is known to be up."""
         if not self.connected and not self._closed:
             self._dial_in(self._network.delay_ns())
 
@@ -142,7 +141,7 @@ class Link:
         self._process.later(SECOND, self._ping, self.serial)
 
     def _ping(self, serial: int) -> None:
-        """Notices a peer that has been silent for too long."""
+        """Disconnects from a peer that has been unresponsive for too long."""
         if serial != self.serial or self._peer is None:
             return
         network, own, target = self._network, self._process.name, self.target_name
@@ -161,12 +160,12 @@ class Link:
         self._process.later(SECOND, self._ping, serial)
 
     def end(self, serial: int, why: str) -> None:
-        """The other side has ended this connection."""
+        """Handles the peer closing this connection."""
         if serial == self.serial and self.connected:
             self.disconnect(why)
 
     def disconnect(self, why: str) -> None:
-        """The connection is gone; it is dialled again."""
+        """Drops the connection and schedules a redial."""
         peer = self._peer
         if peer is None:
             return
@@ -179,7 +178,7 @@ class Link:
         self._dial_in(self._network.chance.between(_RECONNECT_MIN_NS // 2, _RECONNECT_MIN_NS))
 
     def close(self) -> None:
-        """Ends the link for good."""
+        """Closes the link permanently."""
         peer, self._closed = self._peer, True
         self._let_go(ConnectionError("closed"))
         if peer is not None and peer.process.alive:
@@ -203,7 +202,7 @@ class Link:
     # ---- messages --------------------------------------------------------------------------
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Sends what left in one turn as one piece."""
+        """Sends the messages of one loop iteration as a single batch."""
         network, params = self._network, self._network.params
         world = network.world
         narrow = network.narrow_place(self._process.name, self.target_name)
@@ -238,8 +237,8 @@ class Link:
             del self._recent[:-_REPLAYED_FROM]
 
     def _squeeze(self, messages: Sequence[Message], narrow: Narrow) -> None:
-        """As the product's own link does: what is small overtakes what clients write, and that
-        leaves as the other side takes it."""
+        """Sends over a throttled link. As in the product, small messages overtake large ones, which
+        are subject to flow control."""
         large = [message for message in messages if type(message) in outbox.LARGE]
         if len(large) < len(messages):
             small = [message for message in messages if type(message) not in outbox.LARGE]
@@ -249,7 +248,7 @@ class Link:
         self._pour(self.serial, narrow)
 
     def _pour(self, serial: int, narrow: Narrow) -> None:
-        """Sends what waits, but for a moment's worth not before that is needed."""
+        """Sends queued large messages while the link's backlog is short."""
         if serial != self.serial:
             return
         while not self._large.is_empty:
@@ -297,7 +296,7 @@ class Link:
         self._under_way -= 1
         world, own, target = self._network.world, self._process.name, peer.process.name
         if not peer.process.alive or self._network.listening.get(target) is not peer:
-            # The machine is back, but knows of no such connection.
+            # The peer has restarted and does not know this connection.
             self._network.carry(target, own, self._process.later, 0, self.end, serial, "reset")
             return
         if (own, target) in self._network._cut:
@@ -307,10 +306,11 @@ class Link:
         world.log(f"{own}>{target} {' '.join(map(_brief, messages))}")
         peer.process.loop.call_soon(peer.receive, messages)
 
-    # ---- questions -------------------------------------------------------------------------
+    # ---- peer RPCs
 
     async def call(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Asks the peer; raises OSError or TimeoutError without an answer, else its EtcdError."""
+        """Calls the peer. Raises its EtcdError, or OSError or TimeoutError if there is no
+        response."""
         self._calls_made += 1
         number = self._calls_made
         answer: asyncio.Future[bytes] = self._process.loop.create_future()
@@ -335,7 +335,7 @@ class Link:
         loop.call_soon(lambda: loop.create_task(peer.answer(self, serial, number, method, payload)))
 
     def answered(self, serial: int, number: int, value: bytes, error: EtcdError | None) -> None:
-        """An answer has come; one that nobody waits for any more is dropped."""
+        """Delivers a response, or drops it if the caller is no longer waiting."""
         waiting = self._calls.get(number)
         if serial == self.serial and waiting is not None and self._process.alive:
             self._process.loop.call_soon(settle, waiting, value, error)

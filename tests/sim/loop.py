@@ -1,8 +1,7 @@
-"""An asyncio event loop without a clock, sockets or threads of its own: the world turns it.
+"""An asyncio event loop driven by the simulator, without real time, sockets or threads.
 
-One loop belongs to one incarnation of a process. It does what is ready when it is told to, in
-the order in which it became ready; the time it shows is the process's clock. When the process
-dies the loop is dead: nothing on it runs again, and whatever still tries to use it is ignored,
+Each loop belongs to one process incarnation and uses that process's clock. When stepped, it runs
+ready callbacks in FIFO order. After the process dies, nothing runs and new callbacks are ignored,
 as after a SIGKILL.
 """
 
@@ -25,7 +24,7 @@ _PATIENCE = 50
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The part of an event loop that servers use apart from I/O; see the module's text."""
+    """The subset of the event loop API that servers use, excluding I/O."""
 
     def __init__(
         self,
@@ -33,8 +32,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         wanted: Callable[[], None],
         failed: Callable[[str, BaseException | None], None],
     ) -> None:
-        """`clock()` in seconds; `wanted()` is called when there is something new to run or to
-        wait for; `failed(what, error)` when something raised that nobody caught."""
+        """Creates a loop. `clock()` returns seconds, `wanted()` is called when work is scheduled,
+        and `failed(what, error)` on an unhandled exception."""
         self.time = clock  # type: ignore[method-assign]
         self._wanted = wanted
         self._failed = failed
@@ -46,22 +45,22 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._turning = False
         self.dead = False
 
-    # ---- what the world does ---------------------------------------------------------------
+    # ---- interface for the simulator
 
     @property
     def busy(self) -> bool:
-        """True when something is ready to run."""
+        """Whether a callback is ready to run."""
         return bool(self._ready)
 
     def next_due(self) -> float | None:
-        """When (on the process's clock) the next timer is due; None without one."""
+        """Returns the process clock time of the next timer, or None if there is none."""
         timers = self._timers
         while timers and timers[0][2]._cancelled:
             heapq.heappop(timers)
         return timers[0][0] if timers else None
 
     def run_once(self) -> bool:
-        """One iteration: what is due and what is ready now; True if there was anything."""
+        """Runs due timers and ready callbacks. Returns whether there were any."""
         ready, timers = self._ready, self._timers
         if timers:
             now = self.time() + _CLOCK_GRAIN_S
@@ -92,30 +91,30 @@ class SimLoop(asyncio.AbstractEventLoop):
         return True
 
     def die(self) -> None:
-        """Nothing on this loop happens any more."""
+        """Stops the loop permanently and drops all scheduled work."""
         self.dead = True
         self._ready.clear()
         self._timers.clear()
 
     def bury(self) -> None:
-        """Lets go of a dead loop's tasks without a word and without an effect on anybody."""
-        assert self.dead, "only the dead are buried"
+        """Closes a dead loop's tasks without warnings or side effects."""
+        assert self.dead, "only a dead loop can be disposed of"
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             if task.done():
                 continue
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             with warnings.catch_warnings():
-                # What it was about to await has never begun.
+                # Suppress warnings about coroutines that were never awaited.
                 warnings.simplefilter("ignore", RuntimeWarning)
-                for _ in range(_PATIENCE):  # each `finally` that awaits refuses once to end
+                for _ in range(_PATIENCE):  # each `finally` that awaits defeats one close()
                     try:
                         task.get_coro().close()
                     except BaseException:
                         continue
                     break
 
-    # ---- asyncio's side --------------------------------------------------------------------
+    # ---- asyncio interface
 
     def call_soon(
         self, callback: Callable[..., Any], *args: Any, context: Context | None = None
@@ -146,7 +145,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """A cancelled timer is left out when it comes up."""
+        """Does nothing. Canceled timers are skipped when they come due."""
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -182,7 +181,8 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._failed(str(context.get("message", "")), context.get("exception"))
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
-        """Only for what uses no disk: that takes a Worker. The work is done at one instant."""
+        """Runs `func` at a single simulated instant. Work that uses the disk needs a Worker
+        instead."""
         future = self.create_future()
 
         def work() -> None:

@@ -1,11 +1,11 @@
-"""One file of the virtual disk: what the medium holds, and what only the page cache holds.
+"""A file on the virtual disk, with separate durable and cached contents.
 
-Content is sparse: a dict of 4 KiB pages, a missing one is zeros. The cache holds nothing but the
-pages in which it differs from the medium, so neither a write nor a sync nor a copy costs more
-than what was written.
+Contents are a sparse dict of 4 KiB pages, and missing pages read as zeros. The cache holds only
+pages that differ from the medium, so the cost of a write, sync or copy is proportional to the data
+written.
 
-A cached page is *dirty* (a sync writes it) or a *lie*: a sync failed, the page was marked clean,
-and reads show data that the medium never got, until the page is dropped from the cache.
+A cached page is either dirty or falsely clean. The latter results from a failed sync: reads return
+data that never reached the medium, until the page is evicted.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _ZERO_PAGE: Final = bytes(PAGE_BYTES)
 
 
 class CrashPolicy(Enum):
-    """What a power loss leaves of that which was not synced."""
+    """The effect of a power loss on unsynced data."""
 
     DROP_ALL = "drop all"
     KEEP_PREFIX = "keep a prefix"
@@ -34,34 +34,34 @@ class CrashPolicy(Enum):
 
 
 class Write(NamedTuple):
-    """An unsynced write; with no data, the file reaches to `offset` at least."""
+    """An unsynced write. An empty one extends the file to `offset`."""
 
     offset: int
     data: bytes
 
     @property
     def end(self) -> int:
-        """Where it ends."""
+        """The offset after the last byte."""
         return self.offset + len(self.data)
 
 
 class Image(Protocol):
-    """The committed state of a store; never changes (see `store.py`)."""
+    """The immutable committed state of a store (see `store.py`)."""
 
     size_bytes: int
 
     def mixed_with(self, older: Image | None, prng: Prng) -> Image:
-        """Some tables of an older state among those of this one."""
+        """Returns this image with some tables taken from an older one."""
 
     def fingerprint(self) -> bytes:
-        """A digest of all records."""
+        """Returns a digest of all records."""
 
 
 Pages = dict[int, bytes]
 
 
 class Inode:
-    """A file, whatever its names are. `number` tells files apart."""
+    """A file, identified by `number` independently of its names."""
 
     __slots__ = (
         "cache",
@@ -80,22 +80,22 @@ class Inode:
     def __init__(self, number: int, size_bytes: int = 0) -> None:
         self.number = number
         self.size = size_bytes
-        """As processes see it."""
+        """The size that processes see."""
         self.medium_size = 0
         self.medium: Pages = {}
         self.older: Pages = {}
-        """What stood in a page before the last sync that changed it."""
+        """The contents of each page before the last sync that changed it."""
         self.cache: Pages = {}
         self.dirty: set[int] = set()
         self.unsynced: list[Write] = [Write(size_bytes, b"")]
         self.image: Image | None = None
-        """The last commit of a store that is or was open in this file; instead of the bytes."""
+        """The last commit of the store in this file, kept in place of its bytes."""
         self.image_synced: Image | None = None
-        """The last that was made durable."""
+        """The last durable commit."""
         self.image_damaged = False
 
     def copy(self) -> Inode:
-        """The same file on a copy of the disk."""
+        """Returns an independent copy of the file."""
         twin = Inode(self.number, self.size)
         twin.medium_size = self.medium_size
         twin.medium = self.medium.copy()
@@ -108,11 +108,11 @@ class Inode:
         return twin
 
     def footprint_bytes(self) -> int:
-        """What it takes of the disk's capacity."""
+        """Returns the disk space that the file uses."""
         return max(self.size, 0 if self.image is None else self.image.size_bytes)
 
     def read(self, offset: int, size_bytes: int, *, durable: bool = False) -> bytes:
-        """What a process sees there, or what the medium holds."""
+        """Reads through the page cache, or directly from the medium if `durable` is set."""
         end = min(offset + size_bytes, self.medium_size if durable else self.size)
         pieces = []
         while offset < end:
@@ -126,7 +126,7 @@ class Inode:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def write(self, offset: int, data: bytes) -> None:
-        """A process writes; nothing of it is durable."""
+        """Writes to the page cache only."""
         self.unsynced.append(Write(offset, data))
         self.size = max(self.size, offset + len(data))
         for number, page in _pages_with(offset, data, self.cache, self.medium):
@@ -134,7 +134,7 @@ class Inode:
             self.dirty.add(number)
 
     def sync(self) -> bool:
-        """All dirty pages reach the medium; False if the cache goes on telling lies."""
+        """Flushes dirty pages. Returns False if falsely clean pages remain in the cache."""
         for number in sorted(self.dirty):
             self.older[number] = self.medium.get(number, _ZERO_PAGE)
             self.medium[number] = self.cache.pop(number)
@@ -144,20 +144,20 @@ class Inode:
         return not self.cache
 
     def sync_failed(self, prng: Prng) -> None:
-        """Some of it reached the medium, and the rest is marked clean all the same."""
+        """Persists a random subset of the writes, but marks all pages clean."""
         self._put_on_medium([write for write in self.unsynced if prng.chance(1, 3)])
         self.dirty.clear()
         self.unsynced.clear()
 
     def drop_cache(self) -> int:
-        """Lets go of clean pages, and with them of the lies; how many there were."""
+        """Evicts falsely clean pages and returns their number."""
         lies = [number for number in self.cache if number not in self.dirty]
         for number in lies:
             del self.cache[number]
         return len(lies)
 
     def power_loss(self, policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> None:
-        """Leaves on the medium what the policy makes of the unsynced writes; no cache."""
+        """Persists the unsynced writes that `policy` retains, and clears the cache."""
         if self.unsynced:
             kept = kept_of(self.unsynced, policy, prng)
             fired["write lost"] += len(self.unsynced) - len(kept)
@@ -171,7 +171,7 @@ class Inode:
         self._lose_image(policy, prng, fired)
 
     def damage(self, offset: int, data: bytes) -> bool:
-        """Changes bytes of the medium behind everybody's back; False if they were so already."""
+        """Overwrites bytes directly on the medium. Returns False if they were already equal."""
         data = data[: max(0, self.medium_size - offset)]
         if self.read(offset, len(data), durable=True) == data:
             return False
@@ -183,12 +183,13 @@ class Inode:
         return True
 
     def older_sector(self, sector: int) -> bytes:
-        """What the medium held there before it was last written."""
+        """Returns a sector's contents before its last write."""
         number, at = divmod(sector * SECTOR_BYTES, PAGE_BYTES)
         return self.older.get(number, _ZERO_PAGE)[at : at + SECTOR_BYTES]
 
     def replace(self, content: bytes) -> None:
-        """Makes this the content, durably and without a cache: a test's way to damage."""
+        """Durably replaces the contents and clears the cache, so that tests can inject
+        corruption."""
         self.medium = dict(_pages_with(0, content, {}))
         self.size = self.medium_size = len(content)
         self.cache.clear()
@@ -205,14 +206,15 @@ class Inode:
                 self.medium[number] = page
 
     def _lose_image(self, policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> None:
-        """Unsynced commits of a store: an older state, some tables of one, or rubbish."""
+        """Replaces unsynced store commits with an older, mixed or corrupt image."""
         if self.image is self.image_synced:
             return
         fired["store commits lost"] += 1
         if policy is CrashPolicy.DROP_ALL:
             self.image = self.image_synced
         elif policy is CrashPolicy.TEAR_LAST and self.image is not None:
-            # The file looks whole and mixes two states: only distrust keeps it from being used.
+            # The file looks intact but mixes two states, so the product must discard it without
+            # detecting corruption.
             self.image = self.image.mixed_with(self.image_synced, prng)
         else:
             self.image_damaged = True
@@ -220,7 +222,7 @@ class Inode:
 
 
 def kept_of(changes: list[Any], policy: CrashPolicy, prng: Prng) -> list[Any]:
-    """Which unsynced changes count after all; the order among those is kept."""
+    """Returns the unsynced changes that survive under `policy`, in order."""
     if policy is CrashPolicy.DROP_ALL:
         return []
     if policy is CrashPolicy.KEEP_PREFIX:
@@ -231,7 +233,7 @@ def kept_of(changes: list[Any], policy: CrashPolicy, prng: Prng) -> list[Any]:
 
 
 def _broken(kept: list[Write], policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> list[Write]:
-    """The same writes with some of their sectors missing."""
+    """Returns the writes with some sectors lost, according to `policy`."""
     if policy is CrashPolicy.KEEP_SUBSET:
         return [
             piece
@@ -270,7 +272,7 @@ def _some_sectors(write: Write, prng: Prng, fired: Counter[str]) -> list[Write]:
 
 
 def _sectors(write: Write) -> list[Write]:
-    """A write cut at the sectors' borders."""
+    """Splits a write at sector boundaries."""
     pieces = []
     at = write.offset
     while at < write.end:
@@ -281,7 +283,7 @@ def _sectors(write: Write) -> list[Write]:
 
 
 def _pages_with(offset: int, data: bytes, *layers: Pages) -> list[tuple[int, bytes]]:
-    """The pages that `data` touches, with it in them; what else they hold is from `layers`."""
+    """Returns the pages that `data` touches, with their remaining bytes taken from `layers`."""
     result = []
     done = 0
     while done < len(data):

@@ -1,4 +1,4 @@
-"""The invariants of what clients see, and the oracle: accepted histories, and broken ones."""
+"""Tests of the client-facing invariants and the oracle on valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_i18_reads_see_acknowledged_writes(world: StubWorld, read: Any) -> None:
         done(invariant, late, 80, Response(6))
 
 
-def test_i18_a_leader_confirms_in_its_term(world: StubWorld) -> None:
+def test_i18_leader_confirms_reads_only_in_its_own_term(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(ReadsSeeAcknowledgedWrites, world)
     one.raft.append(entry(2, 2), entry(3, 3))
@@ -104,7 +104,7 @@ def test_i18_a_leader_confirms_in_its_term(world: StubWorld) -> None:
         invariant.sent(one, ReadReply(1, 2, 3, 2, (1,)))
 
 
-def test_i19_confirmations_fit_attempts(world: StubWorld) -> None:
+def test_i19_read_replies_match_requests(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant, books = make(ConfirmationsFitAttempts, world), make(CommittedForEver, world)
     invariant.sent(two, ForwardRead(2, 1, 3, (1, 2)))
@@ -121,7 +121,7 @@ def test_i19_confirmations_fit_attempts(world: StubWorld) -> None:
         invariant.sent(two, ForwardRead(2, 1, 4, (1,)))
 
 
-def test_i19_a_majority_confirms_the_very_round(world: StubWorld) -> None:
+def test_i19_majority_must_acknowledge_the_same_round(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(ConfirmationsFitAttempts, world)
     reads = one.raft._state.reads
@@ -138,14 +138,14 @@ def test_i19_a_majority_confirms_the_very_round(world: StubWorld) -> None:
     invariant.sent(two, HeartbeatReply(2, 1, 2, 1, 1))
     with objection("I19"):
         invariant.sent(one, ReadReply(1, 2, 2, 1, (11,)))
-    # Asked twice, as a doubled message does: the first round is enough.
+    # A duplicated request joins two rounds, and the first is sufficient.
     round_of(3, 12)
     round_of(4, 12)
     invariant.sent(two, HeartbeatReply(2, 1, 2, 3, 1))
     invariant.sent(one, ReadReply(1, 2, 2, 1, (12,)))
 
 
-def test_i20_reads_never_go_back(world: StubWorld) -> None:
+def test_i20_reads_are_monotonic(world: StubWorld) -> None:
     invariant = make(NoClockAnswersReads, world)
     overlapping = invoke(invariant, 2, 5, Range(b"a"))
     done(invariant, invoke(invariant, 1, 10, Range(b"a")), 20, Response(7))
@@ -178,7 +178,7 @@ TXN6 = (was_put(b"a", 6), was_put(b"b", 6, create=3, version=2))
 
 @pytest.fixture
 def history(world: StubWorld) -> StubWorld:
-    """Revisions 2 to 6: put a, put b, put a, delete a, both in one transaction."""
+    """Creates revisions 2 to 6: put a, put b, put a, delete a, and a transaction that puts both."""
     one = StubProcess(world)
     books = make(OneRevisionPerWrite, world)
     both = [RequestOp(request_put=PutRequest(key=key)) for key in (b"a", b"b")]
@@ -194,7 +194,7 @@ def history(world: StubWorld) -> StubWorld:
     return world
 
 
-def test_i31_watches_go_forward(history: StubWorld) -> None:
+def test_i31_watch_revisions_are_monotonic(history: StubWorld) -> None:
     invariant = make(WatchesGoForward, history)
     record = WatchRecord(1, b"a", None, 2)
     watch(invariant, record, events(2, A2), events(4, A4), events(4, progress=True))
@@ -204,7 +204,7 @@ def test_i31_watches_go_forward(history: StubWorld) -> None:
         watch(invariant, record, events(3, progress=True))
 
 
-def test_i32_no_event_twice(history: StubWorld) -> None:
+def test_i32_no_duplicate_events(history: StubWorld) -> None:
     invariant = make(NoEventTwice, history)
     record, other = WatchRecord(1, b"a", b"z", 2), WatchRecord(1, b"a", b"z", 2)
     watch(invariant, record, events(2, A2), events(6, *TXN6))
@@ -213,7 +213,7 @@ def test_i32_no_event_twice(history: StubWorld) -> None:
         watch(invariant, record, events(6, TXN6[1]))
 
 
-def test_i33_exactly_its_events(history: StubWorld) -> None:
+def test_i33_watch_receives_exactly_the_matching_events(history: StubWorld) -> None:
     invariant = make(ExactlyItsEvents, history)
     created = events(2, created=True)
     watch(invariant, WatchRecord(1, b"a", b"z", 0), created, events(3, B3), events(4, A4))
@@ -234,7 +234,7 @@ def test_i33_exactly_its_events(history: StubWorld) -> None:
         watch(invariant, WatchRecord(1, b"a", b"z", 6), events(6, TXN6[0]))
 
 
-def test_i34_revisions_arrive_whole(history: StubWorld) -> None:
+def test_i34_revisions_are_delivered_atomically(history: StubWorld) -> None:
     invariant = make(RevisionsArriveWhole, history)
     record = WatchRecord(1, b"a", b"z", 2)
     watch(invariant, record, events(4, A4), events(5, GONE5))
@@ -246,7 +246,7 @@ def test_i34_revisions_arrive_whole(history: StubWorld) -> None:
         watch(invariant, record, events(7, progress=True))
 
 
-def test_i35_marks_are_true(history: StubWorld) -> None:
+def test_i35_progress_notifications_follow_all_events(history: StubWorld) -> None:
     invariant = make(MarksAreTrue, history)
     record = WatchRecord(1, b"a", None, 2)
     watch(invariant, record, events(2, A2), events(3, progress=True), events(4, A4))
@@ -257,7 +257,7 @@ def test_i35_marks_are_true(history: StubWorld) -> None:
         watch(invariant, record, events(5, GONE5))
 
 
-def test_i36_compacted_only_below(history: StubWorld) -> None:
+def test_i36_only_compacted_watches_are_canceled(history: StubWorld) -> None:
     books = make(OneRevisionPerWrite, history)
     one = history.processes["n1"]
     apply(one, command(CommandKind.COMPACT, CompactionRequest(revision=4)), watchers=[books])
@@ -288,7 +288,7 @@ def test_i37_nothing_before_the_start(history: StubWorld) -> None:
         watch(invariant, record, events(4, Event("put", kv(b"a", 4), A2.kv)))
 
 
-def test_i37_a_compacted_past_may_be_left_out(history: StubWorld) -> None:
+def test_i37_compacted_prev_kv_may_be_omitted(history: StubWorld) -> None:
     invariant = make(NothingBeforeTheStart, history)
     record = WatchRecord(1, b"a", None, 4, prev_kv=True)
     books = make(OneRevisionPerWrite, history)
@@ -321,7 +321,7 @@ def test_i50_stalled_clients_are_bounded(world: StubWorld) -> None:
         look()
 
 
-# ---- locks, refusals, the oracle
+# ---- locks, rejected requests and the oracle
 
 
 def lock(client: int, call: int, invariant: Any) -> Any:
@@ -333,7 +333,7 @@ def fenced(token: int) -> Txn:
     return Txn((Compare(b"a", "create", "=", token),), (Put(b"x", b"1"),))
 
 
-def test_i41_fencing_tokens_grow(history: StubWorld) -> None:
+def test_i41_fencing_tokens_increase(history: StubWorld) -> None:
     invariant = make(FencingTokensGrow, history)
     taken = Response(7, succeeded=True)
     done(invariant, lock(1, 10, invariant), 20, taken)
@@ -347,7 +347,7 @@ def test_i41_fencing_tokens_grow(history: StubWorld) -> None:
         done(invariant, invoke(invariant, 1, 90, fenced(2)), 95, Response(6, succeeded=True))
 
 
-def test_i48_refused_stays_refused(world: StubWorld) -> None:
+def test_i48_rejected_requests_have_no_effect(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(RefusedStaysRefused, world)
     ops = [invoke(invariant, 1, n, Put(b"a", b"1.%d" % n)) for n in range(4)]
@@ -364,7 +364,7 @@ def test_i48_refused_stays_refused(world: StubWorld) -> None:
 
 @pytest.fixture
 def asked(history: StubWorld) -> Oracle:
-    """The oracle after revisions 2 to 6, with the values that were written."""
+    """Returns an oracle that has seen revisions 2 to 6 and their values."""
     oracle: Oracle = make(Oracle, history)
     invoke(oracle, 9, 0, Put(b"a", b""))
     return oracle
@@ -374,7 +374,7 @@ def answer(oracle: Oracle, request: Any, response: Response, client: int = 1) ->
     done(oracle, invoke(oracle, client, 1, request), 2, response)
 
 
-def test_oracle_accepts_what_the_history_gives(asked: Oracle) -> None:
+def test_oracle_accepts_responses_that_match_the_history(asked: Oracle) -> None:
     answer(asked, Put(b"a", b""), Response(4))
     answer(asked, Range(b"a", serializable=True), Response(3, (A2.kv,), 1))
     answer(asked, Range(b"a"), Response(5))
@@ -415,12 +415,14 @@ def test_oracle_accepts_what_the_history_gives(asked: Oracle) -> None:
         ),
     ],
 )
-def test_oracle_objects(asked: Oracle, request_: Any, response: Response, word: str) -> None:
+def test_oracle_rejects_incorrect_responses(
+    asked: Oracle, request_: Any, response: Response, word: str
+) -> None:
     with pytest.raises(Violated, match=f"^oracle: .*{word}"):
         answer(asked, request_, response)
 
 
-def test_oracle_sessions_never_go_back(asked: Oracle) -> None:
+def test_oracle_requires_monotonic_sessions(asked: Oracle) -> None:
     answer(asked, Range(b"a"), Response(5))
     answer(asked, Range(b"a", serializable=True), Response(3, (A2.kv,), 1))
     answer(asked, Range(b"b"), Response(4, (B3.kv,), 1), client=2)
@@ -428,7 +430,9 @@ def test_oracle_sessions_never_go_back(asked: Oracle) -> None:
         answer(asked, Range(b"b"), Response(4, (B3.kv,), 1))
 
 
-def test_oracle_waits_for_the_log(asked: Oracle, history: StubWorld) -> None:
+def test_oracle_defers_checks_until_the_revision_is_applied(
+    asked: Oracle, history: StubWorld
+) -> None:
     one = history.processes["n1"]
     answer(asked, Put(b"c", b"new"), Response(7))
     asked.phase_ended("safety")
@@ -441,7 +445,7 @@ def test_oracle_waits_for_the_log(asked: Oracle, history: StubWorld) -> None:
         apply(one, put(b"c", b"new2"), watchers=[asked])
 
 
-def test_oracle_one_request_one_place(world: StubWorld) -> None:
+def test_oracle_rejects_a_request_applied_twice(world: StubWorld) -> None:
     one = StubProcess(world)
     oracle = make(Oracle, world)
     data = put(b"a")

@@ -1,4 +1,4 @@
-"""I57 and I58 on hand-made histories: those that they must accept, and those they must reject."""
+"""Tests of I57 and I58 on valid and invalid histories."""
 
 from __future__ import annotations
 

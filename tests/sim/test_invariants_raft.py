@@ -1,4 +1,4 @@
-"""The invariants of Raft: each accepts a history that is right, and objects to one that is not."""
+"""Tests of the Raft invariants on valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_i1_one_leader_per_term(world: StubWorld) -> None:
         invariant.changed(two)
 
 
-def test_i2_terms_and_votes_stay(world: StubWorld) -> None:
+def test_i2_term_and_vote_never_regress(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(TermAndVoteStay, world)
     invariant.started(one)
@@ -105,7 +105,7 @@ def test_i2_terms_and_votes_stay(world: StubWorld) -> None:
         invariant.changed(one)
 
 
-def test_i2_what_nobody_was_told_may_be_forgotten_by_a_crash(world: StubWorld) -> None:
+def test_i2_promised_vote_must_survive_a_crash(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(TermAndVoteStay, world)
     invariant.sent(one, VoteReply(1, 3, 4, True))
@@ -152,7 +152,7 @@ def test_i4_leaders_only_append(world: StubWorld) -> None:
         invariant.changed(one)
 
 
-def test_i5_commit_by_counting_is_of_the_own_term(world: StubWorld) -> None:
+def test_i5_leader_commits_only_entries_of_its_term(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(CommitInOwnTerm, world)
     one.raft.append(entry(2, 2), entry(3, 2))
@@ -184,7 +184,7 @@ def test_i6_logs_match(world: StubWorld) -> None:
         invariant.changed(three)
 
 
-def test_i6_the_entry_before_counts_too(world: StubWorld) -> None:
+def test_i6_preceding_term_must_match(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(LogsMatch, world)
     one.raft.append(entry(2, 2), entry(3, 3))
@@ -205,13 +205,13 @@ def test_i7_leaders_are_complete(world: StubWorld) -> None:
     invariant.changed(two)
     three.raft.append(entry(2, 2))
     three.raft.lead(2)
-    invariant.changed(three)  # Of the term in which it was committed: it need not have it.
+    invariant.changed(three)  # A leader of the same term is not required to have the entry.
     three.raft.lead(4)
     with objection("I7"):
         invariant.changed(three)
 
 
-def test_i8_committed_for_ever(world: StubWorld) -> None:
+def test_i8_committed_entries_never_change(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(CommittedForEver, world)
     one.raft.append(entry(2, 2, b"a"), entry(3, 2, b"b"), commit=3)
@@ -222,11 +222,11 @@ def test_i8_committed_for_ever(world: StubWorld) -> None:
     invariant.changed(two)
     two.raft.log._entries[0] = entry(2, 2, b"rotten")
     with objection("I8"):
-        for _ in range(3):  # An old entry: its turn comes.
+        for _ in range(3):  # Older entries are rechecked one per call.
             invariant.changed(two)
 
 
-def test_i8_a_newly_committed_entry_is_compared_at_once(world: StubWorld) -> None:
+def test_i8_newly_committed_entry_is_checked_immediately(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(CommittedForEver, world)
     one.raft.append(entry(2, 2), commit=2)
@@ -236,7 +236,7 @@ def test_i8_a_newly_committed_entry_is_compared_at_once(world: StubWorld) -> Non
         invariant.changed(two)
 
 
-def test_i8_what_is_applied_was_committed(world: StubWorld) -> None:
+def test_i8_applied_entries_are_treated_as_committed(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(CommittedForEver, world)
     invariant.applied(one, [entry(2, 2), entry(3, 2)], [])
@@ -313,7 +313,7 @@ def test_i10_elections_are_counted_among_voters(world: StubWorld) -> None:
         invariant.changed(two)
 
 
-def test_i10_leaders_decide_by_configurations_that_meet(world: StubWorld) -> None:
+def test_i10_successive_leaders_have_intersecting_quorums(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(MajoritiesMeet, world)
     for p, voter in ((one, 2), (two, 3)):
@@ -328,7 +328,7 @@ def test_i10_leaders_decide_by_configurations_that_meet(world: StubWorld) -> Non
         invariant.changed(two)
 
 
-def test_i10_a_refused_vote_has_a_reason(world: StubWorld) -> None:
+def test_i10_vote_rejection_requires_a_reason(world: StubWorld) -> None:
     one, four = StubProcess(world, 1), StubProcess(world, 4)
     invariant = make(MajoritiesMeet, world)
     four.raft.conf = ConfState((1, 2, 3), (4,))
@@ -339,13 +339,13 @@ def test_i10_a_refused_vote_has_a_reason(world: StubWorld) -> None:
     four.raft.vote = 0
     with objection("I10"):
         invariant.sent(four, VoteReply(4, 1, 2, False))
-    # The answer to an older question, given in a newer term.
+    # This may be the reply to the older request, sent in the newer term.
     invariant.sent(one, RequestVote(1, 4, 3, 1, 1, False))
     four.raft.term = 3
     invariant.sent(four, VoteReply(4, 1, 3, False))
 
 
-def test_i10_a_vote_request_is_answered(world: StubWorld) -> None:
+def test_i10_vote_request_requires_a_reply(world: StubWorld) -> None:
     four = StubProcess(world, 4)
     four.raft.conf = ConfState((1, 2, 3), (4,))
     invariant = make(MajoritiesMeet, world)
@@ -357,7 +357,7 @@ def test_i10_a_vote_request_is_answered(world: StubWorld) -> None:
             invariant.stepped(four)
             world.now_ns += 6_000_000
 
-    silence()  # It hears a leader, and stays in its term.
+    silence()  # It has a leader and does not change its term.
     four.raft.term = 2
     silence(Heartbeat(3, 4, 2, 1, 0))
     silence(HeartbeatReply(3, 4, 2, 0, 0))
@@ -379,13 +379,13 @@ def test_i11_commit_needs_a_quorum(world: StubWorld) -> None:
     invariant.sent(one, AppendReply(2, 1, 2, 2, False, 0, 0))
     one.raft.append(commit=2)
     invariant.changed(one)
-    invariant.sent(one, AppendReply(3, 1, 1, 3, False, 0, 0))  # of another term
+    invariant.sent(one, AppendReply(3, 1, 1, 3, False, 0, 0))  # from a different term
     one.raft.append(commit=3)
     with objection("I11"):
         invariant.changed(one)
 
 
-def test_i11_a_word_of_an_older_term_is_not_believed(world: StubWorld) -> None:
+def test_i11_stale_acknowledgment_must_not_advance_match(world: StubWorld) -> None:
     one = StubProcess(world, 1)
     invariant = make(CommitNeedsAQuorum, world)
     one.raft.lead(3)
@@ -402,7 +402,7 @@ def test_i11_a_word_of_an_older_term_is_not_believed(world: StubWorld) -> None:
     invariant.stepped(one)
 
 
-def test_i11_a_leader_outside_does_not_count_itself(world: StubWorld) -> None:
+def test_i11_removed_leader_does_not_count_itself(world: StubWorld) -> None:
     one = StubProcess(world, 1)
     invariant = make(CommitNeedsAQuorum, world)
     one.raft.conf = ConfState((2, 3))
@@ -421,7 +421,7 @@ def _led_by(world: StubWorld, leader: StubProcess, term: int) -> None:
     leader.raft.lead(term)
 
 
-def test_i12_a_leader_stays(world: StubWorld) -> None:
+def test_i12_leader_is_stable(world: StubWorld) -> None:
     one, two, _ = (StubProcess(world, number) for number in (1, 2, 3))
     invariant = make(ALeaderStays, world)
     invariant.phase_ended("safety")
@@ -430,7 +430,7 @@ def test_i12_a_leader_stays(world: StubWorld) -> None:
     _led_by(world, two, 3)  # Soon after the faults have stopped.
     world.now_ns = 7_000_000_000
     invariant.changed(two)
-    invariant.sent(two, TimeoutNow(2, 1, 2))  # A hand-over is a reason.
+    invariant.sent(two, TimeoutNow(2, 1, 2))  # A leadership transfer justifies an election.
     _led_by(world, one, 4)
     invariant.changed(one)
     world.now_ns = 14_000_000_000
@@ -440,7 +440,7 @@ def test_i12_a_leader_stays(world: StubWorld) -> None:
         invariant.changed(two)
 
 
-def test_i12_somebody_leads_at_the_end(world: StubWorld) -> None:
+def test_i12_leader_exists_after_the_liveness_phase(world: StubWorld) -> None:
     one, _, _ = (StubProcess(world, number) for number in (1, 2, 3))
     invariant = make(ALeaderStays, world)
     for lead in (True, False):
@@ -468,7 +468,7 @@ def test_i13_indexes_in_order(world: StubWorld) -> None:
         invariant.changed(one)
 
 
-def test_i13_applied_before_committed(world: StubWorld) -> None:
+def test_i13_commit_is_between_applied_and_last(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(IndexesInOrder, world)
     invariant.changed(one)
@@ -480,7 +480,7 @@ def test_i13_applied_before_committed(world: StubWorld) -> None:
         invariant.changed(one)
 
 
-def test_i14_never_back(world: StubWorld) -> None:
+def test_i14_indexes_are_monotonic(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant, books = make(NeverBack, world), make(CommittedForEver, world)
     one.raft.append(entry(2, 2), entry(3, 2), commit=3)
@@ -501,7 +501,7 @@ def test_i14_never_back(world: StubWorld) -> None:
         invariant.started(one)
 
 
-def test_i15_snapshots_fit(world: StubWorld) -> None:
+def test_i15_snapshots_match_the_committed_log(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant, books = make(SnapshotsFit, world), make(CommittedForEver, world)
     change = ConfChange(ConfChangeKind.REMOVE, 3)
@@ -554,7 +554,7 @@ def test_i16_queues_are_bounded(world: StubWorld) -> None:
         _steps(invariant, one)
 
 
-def test_i49_removed_means_gone(world: StubWorld) -> None:
+def test_i49_removed_member_is_excluded(world: StubWorld) -> None:
     one, three = StubProcess(world), StubProcess(world, 3)
     invariant = make(RemovedMeansGone, world)
     invariant.started(one)
@@ -562,7 +562,7 @@ def test_i49_removed_means_gone(world: StubWorld) -> None:
     one.raft.follow(2, 3)
     result = Result(1, 1, conf_change=ConfChange(ConfChangeKind.REMOVE, 3), conf_valid=True)
     invariant.applied(one, [entry(2, 2, kind=CHANGE)], [result])
-    invariant.changed(one)  # It leads on until the others know.
+    invariant.changed(one)  # It remains leader until the others learn of the removal.
     invariant.sent(one, AppendReply(1, 3, 2, 2, False, 0, 0))
     invariant.sent(one, VoteReply(1, 3, 3, False))
     with objection("I49"):
@@ -572,7 +572,7 @@ def test_i49_removed_means_gone(world: StubWorld) -> None:
     one.raft.term = 3
     with objection("I49"):
         invariant.changed(one)
-    # Its log has the removal, and nobody has told it that this is committed.
+    # It has the removal in its log, but does not know that it is committed.
     three.raft.append(entry(2, 2, kind=CHANGE))
     invariant.changed(one)
     invariant.sent(one, VoteReply(1, 3, 3, True))
@@ -581,7 +581,7 @@ def test_i49_removed_means_gone(world: StubWorld) -> None:
         invariant.changed(one)
 
 
-def test_i56_leaders_can_write(world: StubWorld) -> None:
+def test_i56_leader_with_a_hung_disk_steps_down(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(LeadersCanWrite, world)
     one.config.heartbeat_ms = 100
@@ -595,14 +595,14 @@ def test_i56_leaders_can_write(world: StubWorld) -> None:
                 invariant.sent(one, Heartbeat(1, peer, 2, 0, 0))
 
     one.raft.log.commit = 2
-    beat(500)  # Its disk has all that is committed.
+    beat(500)  # All committed entries are on its disk.
     one.raft.log.stable = 1
     beat(150)
     one.raft.log.stable = 2
-    beat(1)  # It was only slow.
+    beat(1)  # The disk was slow but not hung.
     one.raft.log.stable = 1
     world.now_ns += 10**12
-    beat(300)  # It slept, and then the others were no majority any more.
+    beat(300)  # The leader was paused, and then the others lost their majority.
     one.raft.append(entry(3, 2), commit=3)
     one.raft.log.stable = 1
     with objection("I56"):

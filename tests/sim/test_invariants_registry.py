@@ -1,4 +1,4 @@
-"""The invariants of the service registry: what each must accept, and what it must object to."""
+"""Tests of the service registry invariants on valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ONE, TWO = f"{SERVICE}/i1", f"{SERVICE}/i2"
 
 
 class Bench:
-    """A process whose committed batches an invariant is shown."""
+    """A stub process that reports its committed batches to one invariant."""
 
     def __init__(self, kind: type[Invariant]) -> None:
         self.world: Any = StubWorld()
@@ -109,20 +109,20 @@ def _value(
 # ---- I42
 
 
-def test_i42_nobody_is_found_silent_early() -> None:
+def test_i42_instance_is_not_marked_down_early() -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     bench.heard("beat", 10 * S, 11 * S)
     bench.at(11.9)
     bench.change("missed_heartbeat", silent=True)
     bench.change("recovered")
-    # The clock of a leader is 10 % fast at most: 2 s of it are 1.81 s.
+    # A leader's clock is at most 10% fast, so 2 s on it last at least 1.81 s.
     bench.at(11.7)
     with objection("I42"):
         bench.change("missed_heartbeat", silent=True)
 
 
-def test_i42_nor_held_nor_removed_early() -> None:
+def test_i42_instance_is_not_marked_stale_or_removed_early() -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     bench.heard("beat", 10 * S, 11 * S)
@@ -134,7 +134,7 @@ def test_i42_nor_held_nor_removed_early() -> None:
         bench.remove("expired")
 
 
-def test_i42_what_was_decided_before_a_heartbeat_stands() -> None:
+def test_i42_expiry_proposed_before_a_heartbeat_is_valid() -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     bench.at(10)
@@ -144,7 +144,7 @@ def test_i42_what_was_decided_before_a_heartbeat_stands() -> None:
     bench.change("missed_heartbeat", silent=True)
 
 
-def test_i42_deregistering_is_no_expiry() -> None:
+def test_i42_deregistration_is_not_an_expiry() -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     bench.heard("beat", 10 * S, 10 * S)
@@ -152,7 +152,7 @@ def test_i42_deregistering_is_no_expiry() -> None:
     bench.remove("deregistered")
 
 
-def test_i42_silence_is_found_in_time() -> None:
+def test_i42_instance_expires_promptly() -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     bench.at(10)
@@ -166,7 +166,7 @@ def test_i42_silence_is_found_in_time() -> None:
 
 
 @pytest.mark.parametrize("guarded", [False, True])
-def test_i42_a_guard_may_take_its_time(guarded: bool) -> None:
+def test_i42_self_preservation_may_delay_expiry(guarded: bool) -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     bench.invariant.phase_ended("liveness")
@@ -180,7 +180,7 @@ def test_i42_a_guard_may_take_its_time(guarded: bool) -> None:
         bench.remove("expired")
 
 
-def test_i42_in_the_end_nobody_is_left() -> None:
+def test_i42_all_instances_expire_after_heartbeats_stop() -> None:
     bench = Bench(InstancesLiveOutTheirTime)
     bench.register()
     with objection("I42"):
@@ -210,7 +210,7 @@ def _event(revision: int, name: str = ONE, status: str = "UP", **fields: Any) ->
     return ToldEvent(revision, name, shown=shown, **{**told, **fields})
 
 
-def test_i43_a_watcher_knows_what_there_is() -> None:
+def test_i43_watcher_view_matches_the_registry() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     first = bench.register()
     watch = _watch()
@@ -225,7 +225,7 @@ def test_i43_a_watcher_knows_what_there_is() -> None:
         _told(bench, watch, second, is_progress=True)
 
 
-def test_i43_a_change_is_not_left_out() -> None:
+def test_i43_missing_event_is_a_violation() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     first = bench.register()
     watch = _watch()
@@ -235,7 +235,7 @@ def test_i43_a_change_is_not_left_out() -> None:
         _told(bench, watch, second, is_progress=True)
 
 
-def test_i43_who_goes_on_is_not_taken_back() -> None:
+def test_i43_resumed_watch_does_not_regress() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     first = bench.register()
     second = bench.register(TWO, 8)
@@ -248,7 +248,7 @@ def test_i43_who_goes_on_is_not_taken_back() -> None:
         )
 
 
-def test_i43_nobody_is_woken_for_nothing() -> None:
+def test_i43_spurious_notification_is_a_violation() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     first = bench.register()
     known = {ONE: Shown(first, "UP")}
@@ -271,11 +271,11 @@ def _reading(bench: Bench, revision: int, **fields: Any) -> None:
     bench.invariant.registry_read(bench.process, reading)
 
 
-def test_i43_a_member_does_not_go_back() -> None:
+def test_i43_member_revisions_are_monotonic() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     bench.at(1)
     _reading(bench, 9)
-    _reading(bench, 8)  # Asked for before the other was answered.
+    _reading(bench, 8)  # Sent before the previous response arrived.
     _reading(bench, 9, invoked_ns=2 * S)
     with objection("I43"):
         _reading(bench, 8, invoked_ns=2 * S)
@@ -285,7 +285,7 @@ def test_i43_a_member_does_not_go_back() -> None:
     _reading(bench, 8, invoked_ns=2 * S)
 
 
-def test_i43_linearizable_is_not_behind() -> None:
+def test_i43_linearizable_read_is_not_stale() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     bench.at(1)
     call = Call("register", ONE, 0, S, Outcome.OK, revision=9)
@@ -299,7 +299,7 @@ def test_i43_linearizable_is_not_behind() -> None:
 # ---- I44
 
 
-def test_i44_answers_name_the_living() -> None:
+def test_i44_lookups_return_routable_instances() -> None:
     bench = Bench(NamesLeadToTheLiving)
     first = bench.register()
     second = bench.change("missed_heartbeat", silent=True)
@@ -313,7 +313,7 @@ def test_i44_answers_name_the_living() -> None:
         _reading(bench, first)
 
 
-def test_i44_so_does_dns() -> None:
+def test_i44_dns_returns_routable_instances() -> None:
     bench = Bench(NamesLeadToTheLiving)
     first = bench.register()
     address = {"10.0.0.1": Shown(0, "")}
@@ -327,14 +327,14 @@ def test_i44_so_does_dns() -> None:
 # ---- I51
 
 
-def test_i51_a_guard_keeps_its_word() -> None:
+def test_i51_held_instances_do_not_expire() -> None:
     bench = Bench(GuardsHold)
     bench.register()
     bench.register(TWO, 8)
     bench.change("missed_heartbeat", TWO, 8, silent=True)
     bench.guard("holding")
     bench.change("stale", stale=True)
-    bench.remove("expired", TWO)  # It was DOWN before.
+    bench.remove("expired", TWO)  # It was already DOWN.
     with objection("I51"):
         bench.change("missed_heartbeat", silent=True)
     bench.change("recovered")
@@ -343,7 +343,7 @@ def test_i51_a_guard_keeps_its_word() -> None:
 
 
 @pytest.mark.parametrize("state", ["confirmed", ""])
-def test_i51_until_it_ends(state: str) -> None:
+def test_i51_instances_may_expire_after_self_preservation(state: str) -> None:
     bench = Bench(GuardsHold)
     bench.register()
     bench.guard("holding")
@@ -353,7 +353,7 @@ def test_i51_until_it_ends(state: str) -> None:
     bench.remove("expired")
 
 
-def test_i51_strangers_are_none_of_its_business() -> None:
+def test_i51_instances_with_client_leases_are_not_managed() -> None:
     bench = Bench(GuardsHold)
     put = PutRequest(key=_key(ONE), value=b"{}", lease=9)
     apply(
@@ -370,7 +370,7 @@ def test_i51_strangers_are_none_of_its_business() -> None:
 # ---- I52
 
 
-def test_i52_who_was_removed_comes_back_by_registering_alone() -> None:
+def test_i52_only_registration_recreates_an_instance() -> None:
     bench = Bench(DeregisteredStaysAway)
     call = Call("register", ONE, 0)
     bench.invariant.registry_asked(call)
@@ -383,7 +383,7 @@ def test_i52_who_was_removed_comes_back_by_registering_alone() -> None:
         bench.change("recovered")
 
 
-def test_i52_an_unknown_outcome_may_still_come() -> None:
+def test_i52_indeterminate_registration_may_take_effect() -> None:
     bench = Bench(DeregisteredStaysAway)
     call = Call("register", ONE, 0)
     bench.invariant.registry_asked(call)
@@ -405,7 +405,7 @@ def _past(bench: Bench, *events: ToldEvent, **fields: Any) -> None:
     bench.invariant.registry_past(Past(SERVICE, events=events, **{**told, **fields}))
 
 
-def test_i53_the_history_has_what_was_watched() -> None:
+def test_i53_history_matches_watched_events() -> None:
     bench = Bench(HistoryTellsTheSame)
     first = bench.register()
     second = bench.remove("deregistered: stops")
@@ -425,12 +425,12 @@ def test_i53_the_history_has_what_was_watched() -> None:
         _past(bench, begins, ends._replace(text="another reason"))
 
 
-# ---- the model's opinion of batches
+# ---- batches in the reference model
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_batches_do_what_the_model_says(seed: int) -> None:
-    """Everything that a batch may hold, at a machine and at the model beside it."""
+def test_batches_match_the_model(seed: int) -> None:
+    """Applies random batches of every action to both the state machine and the model."""
     chance, bench = Prng(seed), Bench(AllOrNothing)
     leases: Any = RevocationIsExact(bench.world)
     applied = 0

@@ -1,4 +1,4 @@
-"""The invariants of disk and state machine: what each must accept, and what it must object to."""
+"""Tests of the disk and state machine invariants on valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def grant(number: int, ttl_s: int = 5) -> bytes:
 
 
 def write_to_store(p: StubProcess, table: str, key: bytes, record: bytes | None) -> None:
-    """Tampers with a store, behind its machine's back."""
+    """Modifies the store directly, bypassing the state machine."""
     txn = p.machine._store.write()
     if record is None:
         txn.delete(table, key)
@@ -86,7 +86,7 @@ def write_to_store(p: StubProcess, table: str, key: bytes, record: bytes | None)
 
 
 def replace_pair(p: StubProcess, key: bytes, revision: int, value: bytes) -> None:
-    """Another value for a key that was created at this revision."""
+    """Overwrites the value of a key that was created at `revision`."""
     kv = KeyValue(key=key, value=value, create_revision=revision, mod_revision=revision, version=1)
     write_to_store(p, REVISIONS, revision_key(revision, 0), kv.SerializeToString())
 
@@ -135,10 +135,10 @@ def test_i17_promises_are_durable(world: StubWorld) -> None:
     logged.write(None)
     invariant.sent(p, RequestVote(1, 2, 3, 4, 3, False))
     with objection("I17"):
-        invariant.sent(p, VoteReply(1, 2, 3, True))  # The vote on disk is for another.
+        invariant.sent(p, VoteReply(1, 2, 3, True))  # The durable vote is for another member.
 
 
-def test_i17_what_is_on_disk_is_what_is_promised(world: StubWorld) -> None:
+def test_i17_promised_entries_must_match_the_disk(world: StubWorld) -> None:
     logged = Logged(world)
     invariant, p = make(PromisesAreDurable, world), logged.p
     invariant.started(p)
@@ -150,7 +150,7 @@ def test_i17_what_is_on_disk_is_what_is_promised(world: StubWorld) -> None:
         invariant.applied(p, [entry(4, 2)], [])
 
 
-def test_i17_the_books_agree_with_the_disk(world: StubWorld) -> None:
+def test_i17_tracked_log_matches_the_disk(world: StubWorld) -> None:
     logged = Logged(world)
     books = durable_logs(world)  # type: ignore[arg-type]
     books.begin(logged.p)  # type: ignore[arg-type]
@@ -164,7 +164,7 @@ def test_i17_the_books_agree_with_the_disk(world: StubWorld) -> None:
     assert (log.base, log.last) == ((9, 3), 9)
 
 
-def test_i17_reads_the_whole_image_now_and_then(world: StubWorld) -> None:
+def test_i17_periodically_scans_the_durable_image(world: StubWorld) -> None:
     logged = Logged(world)
     invariant, p = make(PromisesAreDurable, world), logged.p
     books = durable_logs(world)  # type: ignore[arg-type]
@@ -185,7 +185,7 @@ def test_i25_nothing_after_a_failed_write(world: StubWorld) -> None:
     with pytest.raises(DiskFailed):
         logged.write(HardState(3, 3, 1), 3)
     invariant.stepped(p)
-    invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))  # The loop does not know yet.
+    invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))  # The loop has not seen the error yet.
     p.running.loop._running = False
     with objection("I25"):
         invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))
@@ -195,12 +195,12 @@ def test_i25_nothing_after_a_failed_write(world: StubWorld) -> None:
         invariant.stepped(p)
     with objection("I25"):
         invariant.sent(p, Heartbeat(1, 3, 2, 1, 0))
-    logged.wal._writer.sync()  # As if the log did not refuse itself.
+    logged.wal._writer.sync()  # Bypass the WAL's own check for earlier failures.
     with objection("I25"):
         invariant.stopped(p, "killed")
 
 
-def test_i27_damage_is_never_cut_away(world: StubWorld) -> None:
+def test_i27_durable_entries_are_never_truncated(world: StubWorld) -> None:
     logged = Logged(world)
     invariant, p = make(DamageIsNeverCutAway, world), logged.p
     books = durable_logs(world)  # type: ignore[arg-type]
@@ -210,7 +210,7 @@ def test_i27_damage_is_never_cut_away(world: StubWorld) -> None:
     p.restarted()
     invariant.started(p)
     whole = p.start.entries
-    p.start.entries = [entry(2, 2), entry(3, 5)]  # A later leader's, not waited for.
+    p.start.entries = [entry(2, 2), entry(3, 5)]  # An unsynced entry from a later leader.
     invariant.started(p)
     for entries in (whole[:2], [entry(2, 1), *whole[1:]]):
         p.start.entries = entries
@@ -242,7 +242,7 @@ def test_i27_power_losses_are_survived(world: StubWorld) -> None:
     invariant.started(p)
 
 
-def test_i27_a_lost_disk_is_made_up_for_by_a_majority_without_it(world: StubWorld) -> None:
+def test_i27_lost_disk_is_allowed_if_a_majority_has_the_entries(world: StubWorld) -> None:
     logged = Logged(world)
     invariant, p = make(DamageIsNeverCutAway, world), logged.p
     books = durable_logs(world)  # type: ignore[arg-type]
@@ -293,7 +293,7 @@ def test_i21_subrevisions_are_in_order(world: StubWorld) -> None:
         invariant.applied(one, entries, results)
 
 
-def test_i22_revisions_only_grow(world: StubWorld) -> None:
+def test_i22_revisions_are_monotonic(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(RevisionsOnlyGrow, world)
     canon_of(world).resume(one)  # type: ignore[arg-type]
@@ -325,7 +325,7 @@ def test_i23_versions_count_puts(world: StubWorld) -> None:
         invariant.applied(one, entries, results)
 
 
-def test_i24_the_past_stays(world: StubWorld) -> None:
+def test_i24_historical_reads_are_stable(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(PastStays, world)
     books = make(OneRevisionPerWrite, world)
@@ -340,7 +340,7 @@ def test_i24_the_past_stays(world: StubWorld) -> None:
         invariant.phase_ended("safety")
 
 
-def test_i24_what_is_compacted_is_refused(world: StubWorld) -> None:
+def test_i24_compacted_and_future_revisions_are_rejected(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(PastStays, world)
     books = make(OneRevisionPerWrite, world)
@@ -363,7 +363,7 @@ def test_i24_what_is_compacted_is_refused(world: StubWorld) -> None:
             invariant.phase_ended("safety")
 
 
-def test_i26_state_is_its_entries(world: StubWorld) -> None:
+def test_i26_state_matches_the_applied_index(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(StateIsItsEntries, world)
     books = make(OneRevisionPerWrite, world)
@@ -377,7 +377,7 @@ def test_i26_state_is_its_entries(world: StubWorld) -> None:
     state = two.machine._state
     two.machine._state = state._replace(applied_index=3)
     with objection("I26"):
-        invariant.started(two)  # The lease is of entry 4.
+        invariant.started(two)  # Entry 4 granted the lease.
     two.machine._state = state._replace(applied_index=2)
     with objection("I26"):
         invariant.started(two)
@@ -392,7 +392,7 @@ def test_i26_state_is_its_entries(world: StubWorld) -> None:
 # ---- equality of members
 
 
-def test_i28_same_on_all(world: StubWorld) -> None:
+def test_i28_results_are_equal_on_all_members(world: StubWorld) -> None:
     one, two, three = (StubProcess(world, number) for number in (1, 2, 3))
     invariant = make(SameOnAll, world)
     datas = [put(b"a", b"1"), delete(b"x")]
@@ -472,7 +472,7 @@ def test_i30_all_or_nothing(world: StubWorld) -> None:
     )
     data = command(CommandKind.TXN, guarded)
     apply(one, put(b"a"), data, put(b"a"), data, put(b"c", lease=99), watchers=[invariant])
-    # One whose guard should have held, applied as if it had not.
+    # Apply a transaction's failure branch although its compare succeeds.
     wrong = TxnRequest(success=guarded.failure)
     entries, results = apply(one, put(b"a"), command(CommandKind.TXN, wrong))
     entries[1] = entry(entries[1].index, entries[1].term, data)
@@ -480,7 +480,7 @@ def test_i30_all_or_nothing(world: StubWorld) -> None:
         invariant.applied(one, entries, results)
 
 
-def test_i30_a_refusal_changes_nothing(world: StubWorld) -> None:
+def test_i30_rejected_entry_changes_nothing(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(AllOrNothing, world)
     entries, results = apply(one, put(b"a"))
@@ -489,14 +489,14 @@ def test_i30_a_refusal_changes_nothing(world: StubWorld) -> None:
         invariant.applied(one, entries, results)
 
 
-def test_i30_the_answer_is_the_models(world: StubWorld) -> None:
+def test_i30_response_matches_the_model(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(AllOrNothing, world)
     txn = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"a"))])
     apply(one, command(CommandKind.TXN, txn), watchers=[invariant])
     entries, results = apply(one, command(CommandKind.TXN, txn))
     results[0] = results[0]._replace(body=b"")
-    invariant.applied(one, entries, results)  # Nobody waited for it.
+    invariant.applied(one, entries, results)  # No response is built if no client is waiting.
     entries, results = apply(one, command(CommandKind.TXN, txn))
     results[0] = results[0]._replace(body=b"\x10\x00" + results[0].body[2:])
     with objection("I30"):
@@ -507,7 +507,7 @@ def expire(number: int, term: int, member_id: int = 1) -> bytes:
     return command(CommandKind.LEASE_EXPIRE, expiry_payload(term, [number], 0), member_id=member_id)
 
 
-def test_i38_leases_live_out_their_time(world: StubWorld) -> None:
+def test_i38_leases_do_not_expire_early(world: StubWorld) -> None:
     one = StubProcess(world)
     one.core.lessor.extend = lambda lease_id, now: 10
     invariant = make(LeasesLiveOutTheirTime, world)
@@ -525,7 +525,7 @@ def test_i38_leases_live_out_their_time(world: StubWorld) -> None:
         apply(one, expire(8, 2), watchers=[invariant])
 
 
-def test_i38_a_lease_that_nobody_renewed_ends_in_time(world: StubWorld) -> None:
+def test_i38_unrenewed_lease_does_not_expire_early(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(LeasesLiveOutTheirTime, world)
     apply(one, grant(7, 10), watchers=[invariant])
@@ -535,7 +535,7 @@ def test_i38_a_lease_that_nobody_renewed_ends_in_time(world: StubWorld) -> None:
         apply(one, expire(7, 2), watchers=[invariant])
 
 
-def test_i39_expiry_of_one_term(world: StubWorld) -> None:
+def test_i39_expiry_applies_only_in_its_term(world: StubWorld) -> None:
     one = StubProcess(world)
     invariant = make(ExpiryOfOneTerm, world)
     one.raft.lead(2)
@@ -558,14 +558,14 @@ def test_i40_revocation_is_exact(world: StubWorld) -> None:
         watchers=[invariant],
     )  # fmt: skip
     apply(one, grant(7), put(b"a", lease=7), watchers=[invariant])
-    # Applied is a deletion of another key.
+    # The revocation deletes the wrong key.
     entries, results = apply(one, delete(b"b"))
     entries[0] = entries[0]._replace(data=revoke)
     with objection("I40"):
         invariant.applied(one, entries, results)
 
 
-def test_i40_all_have_the_same_leases(world: StubWorld) -> None:
+def test_i40_all_members_have_the_same_leases(world: StubWorld) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     invariant = make(RevocationIsExact, world)
     data = grant(7)
@@ -578,7 +578,7 @@ def test_i40_all_have_the_same_leases(world: StubWorld) -> None:
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_i54_gone_leases_are_not_renewed(world: StubWorld, many: bool) -> None:
+def test_i54_revoked_leases_are_not_renewed(world: StubWorld, many: bool) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     waiting: list[Any] = []
     two.core.renew_lease = two.core.renew_many = lambda _which, done: waiting.append(done)
@@ -601,7 +601,7 @@ def test_i54_gone_leases_are_not_renewed(world: StubWorld, many: bool) -> None:
     world.now_ns = 1 * S
     revoke = command(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7))
     apply(one, revoke, watchers=[invariant])
-    answer(60)  # It was asked before.
+    answer(60)  # The renewal started before the revocation.
     world.now_ns = 2 * S
     ask()
     answer(0)

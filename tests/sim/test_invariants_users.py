@@ -1,4 +1,4 @@
-"""The invariants of users and their rights: what each must accept, and what it must object to."""
+"""Tests of the authorization invariants on valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ KEY, OTHER = b"u1", b"u2"
 READ, WRITE = Need(False, KEY), Need(True, KEY)
 ANN = Badge("ann")
 HASH = "JDJhJDEw"
-"""Base64 of something: nobody logs in here."""
+"""A placeholder in Base64. These tests never log in."""
 
 
 class Bench:
-    """A process with a user `ann`, who may read and write one key; authentication is on."""
+    """A process with authentication enabled and a user `ann` with read and write access to one
+    key."""
 
     def __init__(self, *kinds: type[Invariant]) -> None:
         self.world: Any = StubWorld()
@@ -53,7 +54,7 @@ class Bench:
         return index
 
     def apply(self, kind: CommandKind, payload: bytes, who: Asker = MEMBER) -> Any:
-        """One entry; returns its result."""
+        """Applies one entry and returns its result."""
         data = encode_as(who.packed, kind, 1 << 48 | self.index, payload)
         return apply(self.process, data, watchers=self.invariants)[1][0]
 
@@ -94,10 +95,10 @@ class Bench:
 CERTIFIED = Asker(Proof.CERTIFICATE, "ann")
 
 
-# ---- I46, and with it the book
+# ---- I46 and the authorization model
 
 
-def test_i46_what_is_allowed_is_done_and_the_rest_refused() -> None:
+def test_i46_only_authorized_entries_succeed() -> None:
     bench = Bench(AllOrNothing, RightsDecide)
     assert bench.put(who=CERTIFIED).error is None
     assert bench.put(OTHER, who=CERTIFIED).error == errors.PERMISSION_DENIED
@@ -111,7 +112,7 @@ def test_i46_what_is_allowed_is_done_and_the_rest_refused() -> None:
     assert verdicts.count(errors.PERMISSION_DENIED) == 2
 
 
-def test_i46_every_leaf_of_a_transaction_counts() -> None:
+def test_i46_every_operation_in_a_transaction_is_checked() -> None:
     bench = Bench(AllOrNothing, RightsDecide)
     txn = rpc_pb2.TxnRequest()
     txn.success.add().request_put.key = KEY
@@ -121,7 +122,7 @@ def test_i46_every_leaf_of_a_transaction_counts() -> None:
     assert found.error == errors.PERMISSION_DENIED
 
 
-def test_i46_objects_to_rights_of_yesterday(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_i46_detects_use_of_a_revoked_permission(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(RightsDecide)
     auth = bench.process.machine.auth
     bench.take()
@@ -148,7 +149,7 @@ def test_i47_compares_users_with_the_log() -> None:
 # ---- I55
 
 
-def test_i55_a_right_counts_until_it_is_taken() -> None:
+def test_i55_permission_is_valid_until_revoked() -> None:
     bench = Bench(TakenRightsAreGone)
     bench.at(10)
     bench.take()
@@ -164,7 +165,7 @@ def test_i55_a_right_counts_until_it_is_taken() -> None:
         bench.used(READ, Need(False, OTHER), began=10.1)
 
 
-def test_i55_what_lags_shows_nothing_newer_than_the_right() -> None:
+def test_i55_stale_read_returns_nothing_newer_than_the_revocation() -> None:
     bench = Bench(TakenRightsAreGone)
     old = bench.put().revision
     bench.take()
@@ -177,7 +178,7 @@ def test_i55_what_lags_shows_nothing_newer_than_the_right() -> None:
     bench.used(READ, began=9, lags=True, revision=new)
 
 
-def test_i55_a_login_ends_with_its_password_but_no_watch_does() -> None:
+def test_i55_password_change_invalidates_logins_but_not_watches() -> None:
     bench = Bench(TakenRightsAreGone)
     login = Badge("ann", f"letters.{bench.index}")
     bench.used(READ, badge=login)
@@ -198,7 +199,7 @@ def test_i55_a_login_ends_with_its_password_but_no_watch_does() -> None:
         bench.used(READ, badge=login, lags=True, revision=revision, watching=True)
 
 
-def test_i55_a_lasting_token_ends_when_it_is_revoked() -> None:
+def test_i55_revoked_long_lived_token_is_rejected() -> None:
     bench = Bench(TakenRightsAreGone)
     bench.change(Change.TOKEN_CREATE, msgpack.packb(["t", "ann", digest_of("secret")]))
     token = Badge("ann", "secret")

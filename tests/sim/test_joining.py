@@ -1,4 +1,4 @@
-"""A member that was added starts although the cluster has no leader, or a peer is out of date."""
+"""Tests that a new member starts even if the cluster has no leader or a peer is out of date."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.test_lost_disks import link
 
 
 def add_unstarted(sim: Directed, *, learner: bool = False) -> tuple[Process, int]:
-    """The host and the ID of a member that is added but not started."""
+    """Adds a member without starting it, and returns its process and ID."""
     name = sim.cluster.new_name()
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=learner)
     response = sim.call(sim.leader, "Cluster/MemberAdd", request)

@@ -1,4 +1,4 @@
-"""Leases while a member is stalled or suspended: none expires early, and none comes back."""
+"""Tests that stalls and suspends neither expire leases early nor revive expired ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that lose their disks while those that know of them are away."""
+"""Tests of members that lose their disks while the peers that know them are unreachable."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WORTH_KEEPING = b"acknowledged"
 
 
 def add(sim: Directed, *, learner: bool = False, **settings: Any) -> Process:
-    """One more member, which has not told its addresses yet."""
+    """Adds and starts a member. It has not published its client URLs yet."""
     name = sim.cluster.new_name()
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=learner)
     assert sim.call(sim.leader, "Cluster/MemberAdd", request).told is Told.OK
@@ -26,7 +26,7 @@ def add(sim: Directed, *, learner: bool = False, **settings: Any) -> Process:
 
 
 def link(sim: Directed, change: Callable[[str, str], None], one: Process, *others: Process) -> None:
-    """Cuts or mends what connects one with these others."""
+    """Applies `change` to both directions of the links between `one` and `others`."""
     for other in others:
         change(one.name, other.name)
         change(other.name, one.name)
@@ -44,7 +44,7 @@ def read(sim: Directed, process: Process) -> bytes:
     return bytes(rpc_pb2.RangeResponse.FromString(answer.body).kvs[0].value)
 
 
-def test_who_joined_and_lost_its_disk_does_not_elect_a_member_that_lags() -> None:
+def test_new_member_with_a_lost_disk_does_not_elect_a_lagging_member() -> None:
     with directed(2) as sim:
         leader = sim.leader
         (lagging,) = (process for process in sim.members if process is not leader)
@@ -63,12 +63,12 @@ def test_who_joined_and_lost_its_disk_does_not_elect_a_member_that_lags() -> Non
         assert read(sim, lagging) == WORTH_KEEPING
 
 
-def test_a_learner_that_lags_does_not_say_who_may_vote() -> None:
+def test_lagging_learner_does_not_admit_a_voter() -> None:
     with directed(1) as sim:
         leader = sim.leader
         learner = add(sim, learner=True)
         sim.run(6)
-        # What it tells of itself is not heard in time.
+        # Simulate a member whose client URLs are not published in time.
         joined = add(sim, advertise_client_urls=())
         sim.until(lambda: len(learner.raft.conf.voters) == 2)
         link(sim, sim.network.cut, learner, leader, joined)
@@ -89,7 +89,7 @@ def test_a_learner_that_lags_does_not_say_who_may_vote() -> None:
         assert read(sim, lagging) == WORTH_KEEPING
 
 
-def test_whoever_may_have_missed_a_change_of_voters_lets_nobody_in() -> None:
+def test_member_with_an_uncertain_configuration_does_not_admit_a_voter() -> None:
     with directed(4, advertise_client_urls=()) as sim:
         lost = sim.leader
         gone, lagging, other = (process for process in sim.members if process is not lost)
@@ -113,7 +113,7 @@ def test_whoever_may_have_missed_a_change_of_voters_lets_nobody_in() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_whoever_was_let_in_does_not_elect_a_member_that_was_removed(restarts: bool) -> None:
+def test_readmitted_member_does_not_elect_a_removed_member(restarts: bool) -> None:
     with directed(3, advertise_client_urls=()) as sim:
         leader = sim.leader
         gone, lost = (process for process in sim.members if process is not leader)
@@ -128,7 +128,7 @@ def test_whoever_was_let_in_does_not_elect_a_member_that_was_removed(restarts: b
 
         lost.kill()
         lost.lose_disk()
-        # The next leader has never heard of it.
+        # The next leader has never been in contact with it.
         leader.kill()
         leader.launch()
         sim.run(6)

@@ -26,7 +26,7 @@ _LEADERS_SAY = frozenset((Append, CommitNotice, Heartbeat, InstallSnapshot, Read
 
 
 class OneLeaderPerTerm(Invariant):
-    """Looks at roles and at the wire: a leader of a moment still sends something."""
+    """Checks messages as well as roles, because even a short-lived leader sends something."""
 
     number = "I1"
     title = "At most one node is ever leader in a term."
@@ -48,4 +48,6 @@ class OneLeaderPerTerm(Invariant):
     def _book(self, term: int, member_id: int) -> None:
         first = self._leaders.setdefault(term, member_id)
         if first != member_id:
-            raise self.violated(f"members {first:x} and {member_id:x} both lead term {term}")
+            raise self.violated(
+                f"members {first:x} and {member_id:x} are both leaders in term {term}"
+            )

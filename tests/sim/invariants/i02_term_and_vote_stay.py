@@ -1,7 +1,7 @@
-"""I2 (thesis §3.3): a node's term and (term, vote) never go back, across restarts included.
+"""I2 (thesis §3.3): a node's term and vote never regress, even across restarts.
 
-While a process lives its memory is looked at. Across a restart only what it had promised to
-others counts: a term that never reached the disk may be forgotten if nobody was told.
+The in-memory state is checked while a process runs. After a restart, only the term and vote that it
+sent to others must survive, because an unpersisted term may be lost if it was never sent.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ _AS_LEADER_OR_CANDIDATE = frozenset((Append, CommitNotice, Heartbeat, InstallSna
 
 
 class TermAndVoteStay(Invariant):
-    """Keeps (term, vote) of the last step, and the greatest promised by each member."""
+    """Tracks each process's last (term, vote) and the highest that each member has sent."""
 
     number = "I2"
-    title = "A node's term and (term, vote) never go back, across restarts included."
+    title = "A node's term and vote never regress, even across restarts."
     source = "thesis §3.3"
 
     def __init__(self, world: World) -> None:
@@ -48,7 +48,7 @@ class TermAndVoteStay(Invariant):
         forgot_vote = promised_vote not in (NO_NODE, vote)
         if term < promised_term or (term == promised_term and forgot_vote):
             raise self.violated(
-                f"{p.name} came back with term {term} and vote {vote:x}, but had promised term "
+                f"{p.name} restarted with term {term} and vote {vote:x}, but had promised term "
                 f"{promised_term} with vote {promised_vote:x}"
             )
         self._now[p.name] = (term, vote)

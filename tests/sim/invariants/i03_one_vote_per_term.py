@@ -15,7 +15,7 @@ __all__ = ("OneVotePerTerm",)
 
 
 class OneVotePerTerm(Invariant):
-    """Books every vote that leaves a process; asking for votes is a vote for oneself."""
+    """Records every vote sent. A vote request counts as a vote for the sender."""
 
     number = "I3"
     title = "A node grants at most one vote per term, counting votes before a crash."

@@ -23,10 +23,10 @@ class _Led(NamedTuple):
 
 
 class LeadersOnlyAppend(Invariant):
-    """Compares the end of a leader's log with the step before, and one entry that it had then.
+    """Compares a leader's last entry, and one earlier entry, with the previous step.
 
-    The marked entry is the log's end at some earlier step; each time the log grows, what was the
-    end becomes the mark, so a change below the end is noticed soon after.
+    Whenever the log grows, the previous last entry becomes the marked entry, so changes below the
+    end are detected soon.
     """
 
     number = "I4"
@@ -56,14 +56,14 @@ class LeadersOnlyAppend(Invariant):
             return
         if last < before.last:
             raise self.violated(
-                f"{p.name}, leader of term {term}, cut its log from {before.last} to {last}"
+                f"{p.name}, leader of term {term}, truncated its log from {before.last} to {last}"
             )
         for entry in (before.newest, before.marked):
             if entry is not None:
                 found = entry_at(log, entry.index)
                 if found is not entry and found is not None and found != entry:
                     raise self.violated(
-                        f"{p.name}, leader of term {term}, replaced its entry {entry.index} "
-                        f"of term {entry.term} by one of term {found.term}"
+                        f"{p.name}, leader of term {term}, replaced its entry {entry.index} of "
+                        f"term {entry.term} with one of term {found.term}"
                     )
         self._led[p.name] = _Led(term, last, newest, before.newest)

@@ -1,4 +1,4 @@
-"""I5 (thesis §3.6.2): a commit index that a leader reached by counting is of its own term."""
+"""I5 (thesis §3.6.2): a leader commits by counting replicas only for entries of its own term."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ("CommitInOwnTerm",)
 
 
 class CommitInOwnTerm(Invariant):
-    """A leader has no other way to a higher commit index than counting."""
+    """Checks every advance of a leader's commit index, all of which come from counting replicas."""
 
     number = "I5"
-    title = "A commit index reached by a leader's own counting points at an entry of its term."
+    title = "A leader advances its commit index only to entries of its own term."
     source = "thesis §3.6.2"
 
     def __init__(self, world: World) -> None:

@@ -1,7 +1,7 @@
-"""I6 (thesis §3.5): two logs with the same (index, term) are equal up to there.
+"""I6 (thesis §3.5): two logs that share an (index, term) are identical up to that index.
 
-By induction: it is enough that an (index, term) stands for one content everywhere, and that the
-entry before it is of one and the same term.
+By induction, it suffices to check that each (index, term) has the same content and the same
+preceding term in every log.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ __all__ = ("LogsMatch",)
 
 
 class LogsMatch(Invariant):
-    """Every entry is looked at once in each log, when it comes in or comes back from the disk."""
+    """Checks each entry once per log, when it is appended or recovered from disk."""
 
     number = "I6"
-    title = "Two logs with the same (index, term) are equal up to there."
+    title = "Two logs that share an (index, term) are identical up to that index."
     source = "thesis §3.5"
 
     def __init__(self, world: World) -> None:
@@ -52,12 +52,12 @@ class LogsMatch(Invariant):
             first, first_before = known.setdefault(place, (entry, before))
             if first is not entry and first != entry:
                 raise self.violated(
-                    f"{p.name} holds another entry {entry.index} of term {entry.term} than "
-                    f"others: {first.data[:40]!r} became {entry.data[:40]!r}"
+                    f"{p.name} has a conflicting entry {entry.index} of term {entry.term}: "
+                    f"expected {first.data[:40]!r}, got {entry.data[:40]!r}"
                 )
             if first_before != before and -1 not in (first_before, before):
                 raise self.violated(
-                    f"{p.name} has entry {entry.index} of term {entry.term} behind one of term "
-                    f"{before}, others behind one of term {first_before}"
+                    f"{p.name} has entry {entry.index} of term {entry.term} after an entry of "
+                    f"term {before}, but other logs have it after term {first_before}"
                 )
             before = entry.term

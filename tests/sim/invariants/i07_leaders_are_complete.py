@@ -1,4 +1,4 @@
-"""I7 (thesis §3.6.3): what was ever reported committed is in the log of each later leader."""
+"""I7 (thesis §3.6.3): every committed entry is in the log of every later leader."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ __all__ = ("LeadersAreComplete",)
 
 
 class LeadersAreComplete(Invariant):
-    """Looks at each new leader once.
+    """Checks each new leader once.
 
-    Only the newest entry committed in an earlier term is compared: equal there means equal below
-    (I6). What a newer leader committed, the leader of an older term need not have.
+    Only the last entry committed in an earlier term is compared, because I6 covers the entries
+    before it. A leader need not have entries that were committed in later terms.
     """
 
     number = "I7"
@@ -40,10 +40,10 @@ class LeadersAreComplete(Invariant):
         index = self._witness.committed_before(raft.term)
         log = log_of(p)
         if index <= log.floor_index:
-            return  # A snapshot covers it; what that holds, I15 and I26 look at.
+            return  # Covered by a snapshot, whose contents I15 and I26 check.
         known, found = self._witness.term_at(index), log.term_at(index)
         if known is not None and found != known:
             raise self.violated(
-                f"{p.name} leads term {raft.term} without entry {index} of term {known}, which "
-                f"was committed: its log {'ends before' if found is None else 'has another'}"
+                f"{p.name} is leader of term {raft.term} without committed entry {index} of term "
+                f"{known}: its log {'is too short' if found is None else 'has a different entry'}"
             )

@@ -1,4 +1,4 @@
-"""I8 (openraft): a committed index has the same entry on all nodes, for ever."""
+"""I8 (openraft): a committed entry is identical on all nodes and never changes."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ __all__ = ("CommittedForEver",)
 
 
 class CommittedForEver(Invariant):
-    """New commits are compared at once, the whole log at a start, old entries one per step."""
+    """Checks new commits immediately, the whole log at startup, and one older entry per step."""
 
     number = "I8"
-    title = "A committed index has the same entry on all nodes, for ever."
+    title = "A committed entry is identical on all nodes and never changes."
     source = "openraft"
 
     def __init__(self, world: World) -> None:

@@ -1,7 +1,7 @@
-"""I9 (raft-dev 2015 and etcd #7625): when a configuration change may be begun, and who may vote.
+"""I9 (raft-dev 2015 and etcd #7625): configuration changes happen one at a time.
 
-At most one change is unapplied in a leader's log; none is accepted before that term's first
-commit; no node campaigns while a committed change is unapplied.
+A leader's log has at most one unapplied change. A leader accepts no change before its first commit
+in the term. No node campaigns while a committed change is unapplied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _CAMPAIGNS = frozenset((Role.PRE_CANDIDATE, Role.CANDIDATE))
 
 
 class OneChangeAtATime(Invariant):
-    """Keeps its own list of the changes in each log."""
+    """Tracks the unapplied configuration changes in each log."""
 
     number = "I9"
     title = (
@@ -38,7 +38,7 @@ class OneChangeAtATime(Invariant):
         self._tails = Tails()
         self._changes: dict[str, list[tuple[int, int]]] = {}
         self._began: dict[str, tuple[int, int]] = {}
-        """Process → (term it leads, index of that term's first entry)."""
+        """For each leader, its term and the index of the term's first entry."""
 
     def started(self, p: Process) -> None:
         self._tails.forget(p)
@@ -59,8 +59,8 @@ class OneChangeAtATime(Invariant):
             del changes[0]
         if raft.role is Role.LEADER and len(changes) > 1:
             raise self.violated(
-                f"{p.name} leads term {raft.term} with the configuration changes "
-                f"{[index for index, _ in changes]} unapplied"
+                f"{p.name}, leader of term {raft.term}, has several unapplied configuration "
+                f"changes: {[index for index, _ in changes]}"
             )
         if raft.role in _CAMPAIGNS and changes and changes[0][0] <= raft.commit_index:
             raise self.violated(
@@ -84,6 +84,6 @@ class OneChangeAtATime(Invariant):
             changes.append((entry.index, entry.term))
             if leads and began[0] == entry.term and log_of(p).commit < began[1]:
                 raise self.violated(
-                    f"{p.name} accepted configuration change {entry.index} in term "
-                    f"{entry.term} before entry {began[1]}, its first, was committed"
+                    f"{p.name} accepted configuration change {entry.index} in term {entry.term} "
+                    f"before committing the term's first entry {began[1]}"
                 )

@@ -1,7 +1,7 @@
-"""I10 (thesis §4; reliability R3): who decides, and that any two deciders share a voter.
+"""I10 (thesis §4; reliability R3): any two concurrent quorums share a voter.
 
-Configurations that can decide at one time must overlap in every pair of majorities. Learners are
-never counted, yet answer a vote request like anybody else.
+All majorities of configurations that can be active at the same time must intersect. Learners never
+count toward a quorum, but reply to vote requests like any other member.
 """
 
 from __future__ import annotations
@@ -20,20 +20,21 @@ if TYPE_CHECKING:
 __all__ = ("MajoritiesMeet", "majority", "majorities_meet")
 
 _SILENCE_NS = 10_000_000
-"""How long a member that has nothing else to do may take to answer."""
+"""The time that an idle member may take to reply."""
 _IN_FLIGHT_NS = 60 * 1_000_000_000
-"""How long a message may be under way at most: streams hold back, pauses too."""
+"""The maximum time that a message can be in flight, including clogged links and pauses."""
 
 
 def majority(conf: ConfState) -> int:
-    """How many voters decide."""
+    """Returns the quorum size."""
     return len(conf.voters) // 2 + 1
 
 
 def majorities_meet(one: ConfState, other: ConfState) -> bool:
-    """Whether no majority of one is disjoint from a majority of the other.
+    """Returns whether every majority of `one` intersects every majority of `other`.
 
-    A majority can avoid everything that both have, as far as the rest of it is enough.
+    Each majority uses as few shared voters as possible. They must intersect if together they need
+    more shared voters than exist.
     """
     common = sum(voter in other.voters for voter in one.voters)
     left_over_one = len(one.voters) - common
@@ -43,28 +44,28 @@ def majorities_meet(one: ConfState, other: ConfState) -> bool:
 
 
 class MajoritiesMeet(Invariant):
-    """Judges each election as it is won, and each refusal of a vote as it is sent."""
+    """Checks each won election and each rejected vote request."""
 
     number = "I10"
     title = (
-        "Any two configurations that can decide at the same time share a voter in every pair of "
-        "their majorities; learners are never counted, yet always answer a vote request."
+        "All majorities of concurrently active configurations intersect; learners never count "
+        "toward a quorum, but always reply to vote requests."
     )
     source = "thesis §4; reliability R3"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._votes: dict[tuple[int, int], list[int]] = {}
-        """(term, candidate) → who has granted."""
+        """The members that granted a vote, by (term, candidate)."""
         self._asked: dict[tuple[int, int], tuple[int, int]] = {}
-        """(term, candidate) → (last term, last index) of its log."""
+        """The candidate's (last term, last index), by (term, candidate)."""
         self._newest: tuple[int, ConfState] | None = None
-        """Term and present configuration of the newest leader there has been."""
+        """The term and current configuration of the most recent leader."""
         self._open: dict[tuple[str, int], tuple[RequestVote, int]] = {}
-        """(process, candidate) → a request that it has been given and has not answered, and since
-        when it has had nothing else to do (0: it still has)."""
+        """Unanswered requests by (process, candidate), with the time since which the process has
+        been idle (0 if it is busy)."""
         self._recent: dict[tuple[int, int], list[tuple[int, int]]] = {}
-        """(candidate, voter) → (term, time) of the requests that may still be under way."""
+        """The (term, send time) of requests that may still be in flight, by (candidate, voter)."""
 
     def sent(self, p: Process, message: Message) -> None:
         if isinstance(message, RequestVote):
@@ -94,7 +95,7 @@ class MajoritiesMeet(Invariant):
         asked = self._asked.get((reply.term, reply.to))
         if asked is None or raft.term != reply.term:
             return
-        # A request of an older term is refused under the newer one: it may be that one's answer.
+        # A stale request is rejected with the current term, so this reply may belong to one.
         recent = self._recent.get((reply.to, reply.sender), ())
         if any(term != reply.term for term, _ in recent):
             return
@@ -103,8 +104,8 @@ class MajoritiesMeet(Invariant):
         if free and asked >= own:
             what = "learner" if p.member_id in raft.conf.learners else "member"
             raise self.violated(
-                f"{p.name}, a {what}, refused member {reply.to:x} its vote in term {reply.term} "
-                f"without a reason: it has voted for nobody and its log ends at {own}, the "
+                f"{p.name}, a {what}, rejected the vote request of member {reply.to:x} in term "
+                f"{reply.term} without cause: it has not voted, and its log ends at {own}, the "
                 f"candidate's at {asked}"
             )
 
@@ -112,7 +113,8 @@ class MajoritiesMeet(Invariant):
         if isinstance(message, RequestVote) and message.to == p.member_id:
             self._open[p.name, message.sender] = (message, 0)
         elif self._open:
-            # From this it may learn of the term, and not from a request that it had to ignore.
+            # The member may learn the term from this message after legitimately ignoring the
+            # request.
             for place, (request, _) in list(self._open.items()):
                 if place[0] == p.name and message.term >= request.term:
                     del self._open[place]
@@ -128,20 +130,20 @@ class MajoritiesMeet(Invariant):
                 self._look(p, place, request, since)
 
     def _look(self, p: Process, place: tuple[str, int], request: RequestVote, since: int) -> None:
-        """A request that moved a member to its term has to be answered, by whatever it is."""
+        """Checks that a member of any role replies to a request that advanced its term."""
         raft = p.raft
         if not turns(p) or not is_idle(p):
             self._open[place] = (request, 0)
         elif raft.term != request.term or raft.leader_id != NO_NODE or raft.vote == p.member_id:
-            # It hears a leader, has moved on, knows who leads, or campaigns itself.
+            # No reply is required: it has a leader, is in another term, or is a candidate itself.
             del self._open[place]
         elif not since:
             self._open[place] = (request, self.world.now_ns)
         elif self.world.now_ns - since > _SILENCE_NS:
             what = "learner" if p.member_id in raft.conf.learners else "member"
             raise self.violated(
-                f"{p.name}, a {what}, went to term {request.term} with the vote request of member "
-                f"{request.sender:x} and does not answer it"
+                f"{p.name}, a {what}, advanced to term {request.term} on a vote request from "
+                f"member {request.sender:x} but did not reply"
             )
 
     def changed(self, p: Process) -> None:
@@ -156,8 +158,9 @@ class MajoritiesMeet(Invariant):
             self._check_election(p, conf)
             if newest is not None and not majorities_meet(newest[1], conf):
                 raise self.violated(
-                    f"{p.name} leads term {raft.term} by {_hex(conf)}, while the leader of term "
-                    f"{newest[0]} could decide by {_hex(newest[1])}"
+                    f"{p.name} is leader of term {raft.term} with voters {_hex(conf)}, whose "
+                    f"quorum may be disjoint from that of term {newest[0]} with voters "
+                    f"{_hex(newest[1])}"
                 )
         elif conf is newest[1]:
             return
@@ -168,7 +171,7 @@ class MajoritiesMeet(Invariant):
         counted = sum(voter in votes or voter == p.member_id for voter in conf.voters)
         if counted < majority(conf):
             raise self.violated(
-                f"{p.name} leads term {p.raft.term} with the votes of {counted} of the voters "
+                f"{p.name} is leader of term {p.raft.term} with only {counted} votes from voters "
                 f"{_hex(conf)}; granted by {[f'{voter:x}' for voter in votes]}"
             )
 

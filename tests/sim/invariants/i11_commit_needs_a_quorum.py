@@ -1,9 +1,8 @@
-"""I11 (openraft): a committed index is on a quorum of the configuration in force.
+"""I11 (openraft): a committed entry is stored on a quorum of the active configuration.
 
-Counted on the wire: what a follower has acknowledged to this leader in this term (that such a
-word is only given when it is true, I17 sees to), and the leader's own disk. Nor may the leader
-believe of a follower what it has not acknowledged in this term: an older word may be about entries
-that are gone.
+The count includes followers' acknowledgments to this leader in this term (I17 checks that they are
+true) and the leader's own disk. A follower's match index must also come from the current term,
+because older acknowledgments may refer to overwritten entries.
 """
 
 from __future__ import annotations
@@ -24,25 +23,25 @@ __all__ = ("CommitNeedsAQuorum",)
 
 
 _TAKEN_IN_STEPS = 2
-"""What a process is given in one step it works through in the next."""
+"""A process handles a message in the step after it receives it."""
 
 
 class CommitNeedsAQuorum(Invariant):
-    """Looks whenever a leader's commit index has moved."""
+    """Checks each advance of a leader's commit index."""
 
     number = "I11"
     title = (
-        "A committed index is on a quorum of the configuration in force; a leader outside that "
-        "configuration does not count itself."
+        "A committed entry is stored on a quorum of the active configuration; a leader outside "
+        "that configuration does not count itself."
     )
     source = "openraft"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._acknowledged: dict[tuple[int, int, int], int] = {}
-        """(term, leader, follower) → the highest index acknowledged."""
+        """The highest acknowledged index, by (term, leader, follower)."""
         self._late: dict[str, int] = {}
-        """Process → steps in which it may take in an acknowledgement of an older term."""
+        """For each process, the remaining steps in which it may handle a stale acknowledgment."""
         self._led: dict[str, tuple[int, int, ConfState]] = {}
 
     def sent(self, p: Process, message: Message) -> None:
@@ -72,8 +71,8 @@ class CommitNeedsAQuorum(Invariant):
             told = self._acknowledged.get((raft.term, p.member_id, peer), 0)
             if peer != p.member_id and progress.match > told:
                 raise self.violated(
-                    f"{p.name}, leader of term {raft.term}, believes that member {peer:x} has its "
-                    f"entries up to {progress.match}; acknowledged in this term is {told}"
+                    f"{p.name}, leader of term {raft.term}, has match index {progress.match} for "
+                    f"member {peer:x}, which acknowledged only {told} in this term"
                 )
 
     def started(self, p: Process) -> None:
@@ -92,7 +91,7 @@ class CommitNeedsAQuorum(Invariant):
         self._check_beliefs(p)
         if before is None or before[0] != raft.term or commit == before[1]:
             return
-        # The configuration may have been switched in the same step, before or after the count.
+        # The configuration may have changed in the same step, before or after the commit.
         if not any(self._on_quorum(p, commit, conf) for conf in (raft.conf, before[2])):
             holders = {
                 f"{voter:x}": self._acknowledged.get((raft.term, p.member_id, voter), 0)

@@ -1,10 +1,9 @@
-"""I12 (reliability R7): with a connected quorum and no faults a leader exists soon, and stays.
+"""I12 (reliability R7): with a connected quorum and no faults, a stable leader is elected promptly.
 
-The end game (tests/sim/endgame.py) knows which quorum is connected, and waits ten election
-timeouts for its leader; this file sees to it that the leader stays. From the end of "safety" on
-nothing breaks that is not broken already. Starts and ends of processes, membership changes and
-hand-overs are reasons for an election, and so is the end game's choice of those who stay
-connected, soon after the last start.
+The liveness phase (tests/sim/endgame.py) picks the connected quorum and waits ten election timeouts
+for a leader. This invariant checks that the leader is stable. No new faults occur after the
+"safety" phase. Process starts and stops, membership changes and leadership transfers can still
+cause elections, as can the choice of the quorum shortly after the last start.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ if TYPE_CHECKING:
 __all__ = ("ALeaderStays",)
 
 _SETTLED_ELECTIONS = 3
-"""Election timeouts without a reason for an election after which a leader counts as settled."""
+"""The number of undisturbed election timeouts after which a leader is considered stable."""
 _MS = 1_000_000
 
 
 class ALeaderStays(Invariant):
-    """Remembers the leader that was there when everything had been quiet for a while."""
+    """Records the leader after a quiet period and checks that it is not replaced."""
 
     number = "I12"
     title = (
-        "With a connected quorum and no faults, a leader exists within 10 election timeouts and "
-        "stays; a partially connected minority cannot unseat it."
+        "With a connected quorum and no faults, a stable leader is elected within 10 election "
+        "timeouts; a partially connected minority cannot depose it."
     )
     source = "reliability R7"
 
@@ -43,9 +42,9 @@ class ALeaderStays(Invariant):
         super().__init__(world)
         self._calm = False
         self._since = 0
-        """True time of the last reason to be without a leader."""
+        """The true time of the last event that may cause an election."""
         self._leader: tuple[str, int] | None = None
-        """The settled leader and its term."""
+        """The stable leader and its term."""
 
     def _disturbed(self) -> None:
         self._since = self.world.now_ns
@@ -58,7 +57,7 @@ class ALeaderStays(Invariant):
         elif self._calm:
             self._calm = False
             if name == "liveness" and self._settled() is None:
-                raise self.violated(f"nobody leads at the end of the phase: {self._roles()}")
+                raise self.violated(f"no leader at the end of the phase: {self._roles()}")
 
     def started(self, p: Process) -> None:
         self._disturbed()
@@ -82,18 +81,18 @@ class ALeaderStays(Invariant):
             return
         if self._leader is not None and term > self._leader[1]:
             raise self.violated(
-                f"{p.name} leads term {term}, though {self._leader[0]} was the settled leader of "
-                f"term {self._leader[1]}, and nothing has happened since {self._since} ns"
+                f"{p.name} is leader of term {term}, although {self._leader[0]} was the stable "
+                f"leader of term {self._leader[1]} and nothing has changed since {self._since} ns"
             )
         quiet_ns = self.world.now_ns - self._since
-        # Without pre-votes, whoever was cut off may come back with a higher term.
+        # Without PreVote, a partitioned member may rejoin with a higher term.
         polite = all(each.config.pre_vote for each in self.world.processes.values())
         long_enough = quiet_ns > _SETTLED_ELECTIONS * self._election_ns()
         if polite and long_enough and self._settled() == p.name:
             self._leader = (p.name, term)
 
     def _settled(self) -> str | None:
-        """The leader of the newest term, if a majority of its voters follows it."""
+        """Returns the leader of the highest term, if a majority of its voters recognizes it."""
         alive = [p for p in self.world.processes.values() if is_up(p)]
         leaders = [p for p in alive if p.raft.role is Role.LEADER]
         if not leaders:
@@ -114,6 +113,6 @@ class ALeaderStays(Invariant):
         }
 
     def _election_ns(self) -> int:
-        """The longest randomised timeout of anybody: twice what is configured."""
+        """Returns the longest randomized election timeout, which is twice the configured value."""
         configs = [p.config for p in self.world.processes.values()]
         return 2 * _MS * max((int(config.election_ms) for config in configs), default=1000)

@@ -16,8 +16,8 @@ __all__ = ("IndexesInOrder",)
 
 
 class IndexesInOrder(Invariant):
-    """Between accepting a snapshot and having installed it the log is ahead of the state: then
-    only the part that still holds is asked for."""
+    """Skips the checks that do not hold between accepting a snapshot and installing it, when the
+    log is ahead of the state."""
 
     number = "I13"
     title = "purged ≤ snapshot ≤ applied ≤ committed ≤ last, and applied ≤ durable, on every node."
@@ -48,7 +48,7 @@ class IndexesInOrder(Invariant):
             raise self.violated(f"{p.name} applied {applied}, but only {log.commit} is committed")
         if log.commit > log.last_index:
             raise self.violated(
-                f"{p.name} knows {log.commit} as committed, its log ends at {log.last_index}"
+                f"{p.name} has commit index {log.commit}, but its log ends at {log.last_index}"
             )
         if state_of(p).pending_snapshot is None:
             self._check_settled(p, log.floor_index, applied)
@@ -59,15 +59,15 @@ class IndexesInOrder(Invariant):
         purged = purged_index(p)
         if purged != self._purged.get(p.name):
             self._purged[p.name] = purged
-            # A file that was received and never installed may be ahead of the state.
+            # A snapshot that was received but not installed may be ahead of the state.
             covering = [index for index in snapshot_indexes(p) if purged <= index <= applied]
             if not covering and purged:
                 raise self.violated(
-                    f"{p.name} purged its log to {purged} and has applied {applied}, but no "
+                    f"{p.name} purged its log to {purged} and has applied {applied}, but has no "
                     f"snapshot in between: {snapshot_indexes(p)}"
                 )
         durable = self._durable.of(p)
         if durable is not None and applied > durable.last:
             raise self.violated(
-                f"{p.name} applied {applied}, but its disk holds the log up to {durable.last}"
+                f"{p.name} applied {applied}, but its durable log ends at {durable.last}"
             )

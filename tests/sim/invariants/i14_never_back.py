@@ -1,7 +1,7 @@
-"""I14 (thesis §3.4): commit and applied indexes never fall; applied resumes within the committed.
+"""I14 (thesis §3.4): the commit and applied indexes never decrease while a process runs.
 
-After a restart the commit index may be lower than before (it is written lazily); what the state
-machine has applied must be something that was committed.
+The commit index is persisted lazily and may be lower after a restart, but the state machine must
+contain only committed entries.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ __all__ = ("NeverBack",)
 
 
 class NeverBack(Invariant):
-    """Two numbers per process, and the witness list at each start."""
+    """Tracks both indexes per process, and checks them against the committed log at startup."""
 
     number = "I14"
     title = (
-        "Commit and applied indexes never decrease while a process lives; after restart applied "
-        "resumes at or below commit."
+        "Commit and applied indexes never decrease while a process runs; after a restart, applied "
+        "is at most commit."
     )
     source = "thesis §3.4"
 
@@ -39,18 +39,19 @@ class NeverBack(Invariant):
         self._now[p.name] = (p.raft.commit_index, applied)
         if applied > p.raft.commit_index:
             raise self.violated(
-                f"{p.name} came back with {applied} applied and {p.raft.commit_index} committed"
+                f"{p.name} restarted with applied index {applied} and commit index "
+                f"{p.raft.commit_index}"
             )
         if witness.last and applied > witness.last:
             raise self.violated(
-                f"{p.name} came back with {applied} applied; nobody has committed more than "
-                f"{witness.last}"
+                f"{p.name} restarted with applied index {applied}, but the highest committed "
+                f"index is {witness.last}"
             )
         known = witness.term_at(applied)
         if known is not None and known != machine.applied_term:
             raise self.violated(
-                f"{p.name} came back with entry {applied} of term {machine.applied_term} applied; "
-                f"the one of term {known} was committed"
+                f"{p.name} restarted with entry {applied} of term {machine.applied_term} applied, "
+                f"but the committed entry has term {known}"
             )
 
     def changed(self, p: Process) -> None:
@@ -61,6 +62,6 @@ class NeverBack(Invariant):
         self._now[p.name] = now
         if before is not None and (now[0] < before[0] or now[1] < before[1]):
             raise self.violated(
-                f"{p.name} went from {before[0]} committed, {before[1]} applied back to "
-                f"{now[0]} committed, {now[1]} applied"
+                f"{p.name} regressed from commit {before[0]}, applied {before[1]} to commit "
+                f"{now[0]}, applied {now[1]}"
             )

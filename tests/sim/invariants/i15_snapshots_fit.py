@@ -1,7 +1,7 @@
-"""I15 (reliability R13): a snapshot install never lowers commit, and what it says is true.
+"""I15 (reliability R13): snapshot metadata is correct, and installing it never lowers commit.
 
-(index, term, configuration) in a snapshot are those of the witness list: of the one that is
-offered, of the one that was installed, and of the state that a process starts from.
+The index, term and configuration must match the committed log. This is checked for snapshots that
+are sent or installed, and for the state at startup.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ __all__ = ("SnapshotsFit",)
 
 
 class SnapshotsFit(Invariant):
-    """Learns the configurations from those who apply a change, each index from its first."""
+    """Records each configuration from the first process that applies the change."""
 
     number = "I15"
     title = (
-        "A snapshot install never lowers commit, and (index, term, config) in it match the "
-        "witness list."
+        "Installing a snapshot never lowers commit, and its index, term and configuration match "
+        "the committed log."
     )
     source = "reliability R13"
 
@@ -45,7 +45,7 @@ class SnapshotsFit(Invariant):
             if result.conf_change is not None
         ]
         if changes:
-            # Where one batch holds several, only the configuration after the last is to be seen.
+            # If a batch has several changes, only the final configuration is observable.
             self._learn(p, changes[-1], p.machine.conf_state())
 
     def _learn(self, p: Process, index: int, conf: ConfState) -> None:
@@ -66,7 +66,7 @@ class SnapshotsFit(Invariant):
     def installed(self, p: Process, index: int, term: int) -> None:
         if p.raft.commit_index < self._commit.get(p.name, 0):
             raise self.violated(
-                f"{p.name} installed a snapshot of {index} and its commit index fell from "
+                f"{p.name} installed a snapshot at {index} and its commit index fell from "
                 f"{self._commit[p.name]} to {p.raft.commit_index}"
             )
         self._check(p, "installed a snapshot", index, term, p.machine.conf_state())
@@ -84,12 +84,11 @@ class SnapshotsFit(Invariant):
         known = self._witness.term_at(index)
         if known is not None and known != term:
             raise self.violated(
-                f"{p.name} {what} ({index}, term {term}), but the entry committed there is of "
-                f"term {known}"
+                f"{p.name} {what} ({index}, term {term}), but the committed entry has term {known}"
             )
         expected = self._witness.conf_at(index)
         if expected is not None and expected != conf:
             raise self.violated(
-                f"{p.name} {what} ({index}, term {term}) with configuration {conf}, but it was "
+                f"{p.name} {what} ({index}, term {term}) with configuration {conf}, expected "
                 f"{expected}"
             )

@@ -1,4 +1,4 @@
-"""I16 (etcd's raft.Config): what is in flight, uncommitted or queued stays within its limits."""
+"""I16 (etcd's raft.Config): in-flight, uncommitted and queued data stay within their limits."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ if TYPE_CHECKING:
 __all__ = ("QueuesAreBounded",)
 
 _EVERY = 32
-"""Steps between two looks, each at whoever is stepping; a queue that has outgrown its bound does
-not shrink within a few."""
+"""The sampling interval in steps. A queue over its limit does not drain within so few steps."""
 
 
 class QueuesAreBounded(Invariant):
-    """The last one let in may be as large as a request, so that much is added to byte limits."""
+    """Allows byte limits to be exceeded by one request, the last one admitted."""
 
     number = "I16"
     title = (
@@ -75,10 +74,10 @@ class QueuesAreBounded(Invariant):
 
     @staticmethod
     def _largest(p: Process) -> int:
-        """The largest proposal that can be let in: one chunk, or one request that is larger."""
+        """Returns the size of the largest admissible proposal: one chunk or one request."""
         request = int(p.config.max_request_bytes)
         return max(limits.PROPOSE_CHUNK_BYTES, request) + 64 * ENTRY_OVERHEAD_BYTES
 
     def _check(self, p: Process, what: str, found: int, limit: int) -> None:
         if found > limit:
-            raise self.violated(f"{p.name} holds {found} {what}, more than {limit}")
+            raise self.violated(f"{p.name} has {found} {what}, over the limit of {limit}")

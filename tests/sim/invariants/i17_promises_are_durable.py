@@ -1,9 +1,8 @@
-"""I17 (etcd #14370; reliability R8): what is promised is on disk before the promise leaves.
+"""I17 (etcd #14370; reliability R8): state is durable before a message that depends on it is sent.
 
-Every vote, acknowledgement and word of a leader is held against what the disk has been synced
-with (see `durable`); one in some hundred against the whole durable image, read anew. That a
-client's success is durable follows: it is given for what is applied, which is on this disk
-(I13) and on a quorum (I11).
+Every vote, acknowledgment and leader message is checked against the synced log (see `durable`), and
+a sample against a full scan of the durable image. Client responses are covered indirectly: they are
+sent for applied entries, which are on the local disk (I13) and on a quorum (I11).
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ if TYPE_CHECKING:
 __all__ = ("PromisesAreDurable",)
 
 _FULL_SCAN_EVERY = 200
-"""Promises of a process between two readings of its whole durable image."""
+"""The number of checked messages per process between full scans of its durable image."""
 
 
 class PromisesAreDurable(Invariant):
-    """One comparison of numbers per message."""
+    """Compares each message's term, vote and index with the durable log."""
 
     number = "I17"
     title = (
-        "No vote grant, append acknowledgement or client success leaves a node before the state "
-        "it promises is in that node's durable image."
+        "No vote, append acknowledgment or successful response is sent before the state that it "
+        "depends on is durable on that node."
     )
     source = "etcd #14370; reliability R8"
 
@@ -66,8 +65,8 @@ class PromisesAreDurable(Invariant):
             return
         term, vote, last = wanted
         if isinstance(message, RequestVote) and p.raft.role is not Role.CANDIDATE:
-            # It waited for the disk, and meanwhile another was elected, whose entries may have
-            # replaced those that it speaks of. Nobody stands for election by it any more.
+            # Another member was elected while this request waited for the disk, and may have
+            # overwritten the entries that it refers to. The request is obsolete.
             last = 0
         self._check(p, message, log, "the synced log", term, vote, last)
         count = self._promises.get(p.name, 0) + 1
@@ -102,7 +101,7 @@ class PromisesAreDurable(Invariant):
         if held is not None and durable is not None and held != durable and p.raft.term == term:
             raise self.violated(
                 f"{p.name} sent a {name} of term {term} that promises entry {last} of term "
-                f"{held}, but {where} has one of term {durable} there"
+                f"{held}, but {where} has term {durable} at that index"
             )
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
@@ -114,12 +113,13 @@ class PromisesAreDurable(Invariant):
         if newest.index > log.last or durable not in (None, newest.term):
             raise self.violated(
                 f"{p.name} applied entry {newest.index} of term {newest.term}, but its synced log "
-                f"ends at {log.last} and has term {durable} there"
+                f"ends at {log.last} and has term {durable} at that index"
             )
 
 
 def _promised(message: Message) -> tuple[int, int, int] | None:
-    """(term, vote or 0, last index) that a message vouches for; None if it promises nothing."""
+    """Returns the (term, vote or 0, last index) that must be durable before the message is sent, if
+    any."""
     match message:
         case VoteReply(granted=True):
             return message.term, message.to, 0

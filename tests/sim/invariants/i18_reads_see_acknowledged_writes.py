@@ -1,7 +1,7 @@
 """I18 (etcd #7331; reliability R5): a linearizable read sees every write acknowledged before it.
 
-In true time, by revisions: whatever answer any client had in hand before a read was sent, the
-read's revision is at least that. And a leader confirms reads only with an index of its own term.
+A read's revision is at least that of every write acknowledged, in true time, before the read was
+sent. A leader confirms reads only at an index of its own term.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ __all__ = ("ReadsSeeAcknowledgedWrites", "only_reads")
 
 
 def only_reads(request: object) -> bool:
-    """Whether a request is a read, alone or as a transaction of nothing else."""
+    """Returns whether the request is a range or a read-only transaction."""
     if isinstance(request, Txn):
         return all(only_reads(part) for part in (*request.success, *request.failure))
     return isinstance(request, Range)
 
 
 class ReadsSeeAcknowledgedWrites(Invariant):
-    """Notes the highest acknowledged revision when a read begins; one number per open read."""
+    """Records the highest acknowledged revision at the start of each request."""
 
     number = "I18"
     title = (
@@ -68,5 +68,5 @@ class ReadsSeeAcknowledgedWrites(Invariant):
             if p.raft.term == message.term and term is not None and term != message.term:
                 raise self.violated(
                     f"{p.name}, leader of term {message.term}, confirmed reads at entry "
-                    f"{message.index} of term {term}: nothing of its own term was committed"
+                    f"{message.index} of term {term} before committing in its own term"
                 )

@@ -1,9 +1,9 @@
-"""I19 (etcd #20418; reliability R6): a read confirmation is for the attempt that asked.
+"""I19 (etcd #20418; reliability R6): a ReadIndex reply matches the request that it confirms.
 
-On the wire: no member ever uses a number twice, restarts included; the answer comes from the
-leader that was asked, in the term in which it was asked, and with an index no lower than what
-anybody knew to be committed when the question left. The leader answers once a majority has
-replied to the very round of heartbeats that it began for these reads.
+A member never reuses a request ID, even across restarts. The reply comes from the same leader and
+term that the request was sent to, and its index is at least the highest known commit index at the
+time of the request. The leader replies only after a majority has acknowledged the heartbeat round
+started for those reads.
 """
 
 from __future__ import annotations
@@ -30,29 +30,26 @@ class _Attempt(NamedTuple):
 
 
 class _Rounds(NamedTuple):
-    """The rounds of heartbeats of one leader in one term."""
+    """The heartbeat rounds of one leader in one term."""
 
     of_read: dict[tuple[int, int], list[int]]
-    """(requester, number of the attempt) → the rounds that are to confirm it."""
+    """The rounds that may confirm each (requester, request ID)."""
     confirmed: dict[int, set[int]]
-    """Round → who has replied to it, the leader included."""
+    """The members that acknowledged each round, including the leader."""
 
 
 class ConfirmationsFitAttempts(Invariant):
-    """Remembers every question."""
+    """Records every forwarded read request."""
 
     number = "I19"
-    title = (
-        "A read confirmation is used only for the attempt that asked, in the same term, with the "
-        "same leader."
-    )
+    title = "A ReadIndex reply is used only for its own request, with the same term and leader."
     source = "etcd #20418; reliability R6"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._witness = witness_of(world)
         self._rounds: dict[tuple[int, int], _Rounds] = {}
-        """(leader, term) → its rounds."""
+        """The heartbeat rounds by (leader, term)."""
         self._asked: dict[int, dict[int, _Attempt]] = {}
 
     def sent(self, p: Process, message: Message) -> None:
@@ -61,8 +58,8 @@ class ConfirmationsFitAttempts(Invariant):
             for context in message.contexts:
                 if context in asked:
                     raise self.violated(
-                        f"member {message.sender:x} asks in term {message.term} with number "
-                        f"{context}, as it did in term {asked[context].term}"
+                        f"member {message.sender:x} reused read request ID {context} in term "
+                        f"{message.term}, first used in term {asked[context].term}"
                     )
                 asked[context] = _Attempt(message.term, message.to, self._witness.last)
         elif isinstance(message, Heartbeat):
@@ -81,7 +78,7 @@ class ConfirmationsFitAttempts(Invariant):
                     self._check(message, context, attempt)
 
     def _begun(self, p: Process, message: Heartbeat) -> None:
-        """The first heartbeat of a round leaves: these are the reads that it is for."""
+        """Records which reads a round confirms when its first heartbeat is sent."""
         rounds = self._rounds.setdefault((message.sender, message.term), _Rounds({}, {}))
         if message.read_id not in rounds.confirmed:
             rounds.confirmed[message.read_id] = {message.sender}
@@ -94,7 +91,7 @@ class ConfirmationsFitAttempts(Invariant):
             return
         conf = p.raft.conf
         for context in reply.contexts:
-            # A question that arrived twice may be in two rounds.
+            # A duplicated request may be in two rounds.
             numbers = rounds.of_read.get((reply.to, context), [])
             confirmed = [
                 sum(voter in rounds.confirmed[number] for voter in conf.voters)
@@ -102,19 +99,19 @@ class ConfirmationsFitAttempts(Invariant):
             ]
             if confirmed and max(confirmed) < majority(conf):
                 raise self.violated(
-                    f"{p.name}, leader of term {reply.term}, answers read attempt {context} of "
-                    f"member {reply.to:x}; its rounds {numbers} were confirmed by {confirmed} of "
+                    f"{p.name}, leader of term {reply.term}, confirmed read {context} of member "
+                    f"{reply.to:x}, but rounds {numbers} were acknowledged by only {confirmed} of "
                     f"{len(conf.voters)} voters"
                 )
 
     def _check(self, reply: ReadReply, context: int, attempt: _Attempt) -> None:
         if (reply.term, reply.sender) != (attempt.term, attempt.leader):
             raise self.violated(
-                f"member {reply.sender:x} of term {reply.term} confirms read attempt {context} of "
-                f"member {reply.to:x}, which asked {attempt.leader:x} in term {attempt.term}"
+                f"member {reply.sender:x} in term {reply.term} confirmed read {context} of member "
+                f"{reply.to:x}, which was sent to {attempt.leader:x} in term {attempt.term}"
             )
         if reply.index < attempt.committed:
             raise self.violated(
-                f"read attempt {context} of member {reply.to:x} is confirmed at entry "
-                f"{reply.index}, though {attempt.committed} was committed when it was made"
+                f"read {context} of member {reply.to:x} was confirmed at entry {reply.index}, "
+                f"although {attempt.committed} was committed when it was sent"
             )

@@ -1,8 +1,7 @@
-"""I20 (reliability R12): no read is answered on the strength of a clock.
+"""I20 (reliability R12): reads do not depend on clocks.
 
-There are no lease reads here (raft/node.py says why), so nobody can believe in a lease. What
-such a belief would break is looked at all the same: linearizable reads never go back in true
-time, by whomever they are served.
+The product has no lease-based reads (see raft/node.py). This invariant checks the property that
+faulty ones would break: linearizable reads are monotonic in true time across all members.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ __all__ = ("NoClockAnswersReads",)
 
 
 class NoClockAnswersReads(Invariant):
-    """Reads among each other; I18 holds them against the writes."""
+    """Compares reads with earlier reads. I18 compares them with writes."""
 
     number = "I20"
-    title = "Linearizable reads never go back in true time, whoever serves them."
+    title = "Linearizable reads are monotonic in true time across all members."
     source = "reliability R12"
 
     def __init__(self, world: World) -> None:
@@ -43,7 +42,7 @@ class NoClockAnswersReads(Invariant):
         revision = op.response.revision
         if revision < floor:
             raise self.violated(
-                f"client {op.client} read at revision {revision}, though a read that was over "
-                f"before it began had seen revision {floor}"
+                f"client {op.client} read at revision {revision}, although an earlier completed "
+                f"read saw revision {floor}"
             )
         self._seen = max(self._seen, revision)

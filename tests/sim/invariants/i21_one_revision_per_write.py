@@ -1,7 +1,8 @@
-"""I21 (etcd's model): what one request does to the revision.
+"""I21 (etcd's model): each write request creates exactly one revision.
 
-A request that writes at least one key raises it by exactly 1; any other leaves it alone; the
-changes of a revision are numbered 0 … n-1. The expiry of several leases is several requests.
+A request that writes at least one key increments the revision by 1, and other requests leave it
+unchanged. The changes in a revision are numbered 0 … n-1. Each lease in an expiry counts as a
+separate request.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ __all__ = ("OneRevisionPerWrite",)
 
 
 class OneRevisionPerWrite(Invariant):
-    """On every process: the store is read back, and held against the revisions of the results."""
+    """Compares the changes in each process's store with the revisions in its results."""
 
     number = "I21"
     title = (
-        "A request that writes at least one key raises the revision by exactly 1; any other "
-        "leaves it; sub-revisions are 0…n−1 in order."
+        "A request that writes at least one key increments the revision by exactly 1; others "
+        "leave it unchanged; sub-revisions are 0…n−1 in order."
     )
     source = "etcd model"
 
@@ -68,11 +69,11 @@ class OneRevisionPerWrite(Invariant):
             sub += 1
         if places != expected or places[-1][0] != revision:
             raise self.violated(
-                f"{p.name}: entry {index} took the revision from {before} to {revision} with "
+                f"{p.name}: entry {index} moved the revision from {before} to {revision} with "
                 f"changes at {places}"
             )
         if revision != before + 1 and item.canon.kind != CommandKind.LEASE_EXPIRE:
             raise self.violated(
-                f"{p.name}: entry {index}, one request, took the revision from {before} to "
+                f"{p.name}: entry {index}, a single request, moved the revision from {before} to "
                 f"{revision}"
             )

@@ -1,7 +1,7 @@
-"""I22 (etcd #17780): revision and compact revision never decrease on a node.
+"""I22 (etcd #17780): the revision and compact revision never decrease on a node.
 
-While it lives they only grow. At a start, and after a snapshot, they are exactly what they were
-for everybody at that applied index: remembered, not worked out from what keys survive.
+After a restart or snapshot, both must equal the other members' values at the same applied index.
+They must therefore be persisted, not derived from the remaining keys.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ("RevisionsOnlyGrow",)
 
 
 class RevisionsOnlyGrow(Invariant):
-    """Two numbers per process and step; per index, the pair that its first process had."""
+    """Tracks both revisions per process, and their first observed values per index."""
 
     number = "I22"
     title = (
@@ -36,7 +36,7 @@ class RevisionsOnlyGrow(Invariant):
         self._canon = canon_of(world)
         self._now: dict[str, tuple[int, int]] = {}
         self._at: dict[int, tuple[int, int]] = {}
-        """Applied index → (revision, compact revision)."""
+        """The (revision, compact revision) at each applied index."""
 
     def started(self, p: Process) -> None:
         self._now.pop(p.name, None)
@@ -72,6 +72,6 @@ class RevisionsOnlyGrow(Invariant):
         self._now[p.name] = now
         if before is not None and (now[0] < before[0] or now[1] < before[1]):
             raise self.violated(
-                f"{p.name} went from revision {before[0]}, compact revision {before[1]} back to "
+                f"{p.name} regressed from revision {before[0]}, compact revision {before[1]} to "
                 f"{now[0]}, {now[1]}"
             )

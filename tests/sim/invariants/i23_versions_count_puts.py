@@ -1,4 +1,4 @@
-"""I23 (etcd): create ≤ mod ≤ store revision; version counts the puts of one life of a key."""
+"""I23 (etcd): create ≤ mod ≤ store revision, and version counts the puts since a key's creation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ("VersionsCountPuts",)
 
 
 class VersionsCountPuts(Invariant):
-    """Follows each key through the first appliance of each entry; I28 sees to the others."""
+    """Checks the first application of each entry. I28 covers the other processes."""
 
     number = "I23"
     title = (
@@ -59,6 +59,6 @@ class VersionsCountPuts(Invariant):
             or change.created != (version == 1)
         ):
             raise self.violated(
-                f"{p.name} has {kv} at revision {change.revision} (store: {revision}); it should "
-                f"be of version {version}, created at {create}"
+                f"{p.name} has {kv} at revision {change.revision} (store: {revision}); expected "
+                f"version {version}, created at {create}"
             )

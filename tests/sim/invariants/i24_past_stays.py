@@ -1,6 +1,6 @@
-"""I24 (etcd): reading at any revision in [compact, current] gives what was there, on every node.
+"""I24 (etcd): a read at any revision in [compact, current] returns the state at that revision.
 
-Below the compact revision the answer is *compacted*, above the current one *future*.
+Reads below the compact revision fail as *compacted*, and reads above the current one as *future*.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 __all__ = ("PastStays",)
 
 _SAMPLES = 8
-"""Past revisions read on each process at the end of a phase, beside both ends."""
+"""The number of past revisions sampled per process and phase, in addition to both ends."""
 
 
 class PastStays(Invariant):
-    """At the end of each phase, on every process that runs, at sampled revisions."""
+    """Checks sampled revisions on every running process at the end of each phase."""
 
     number = "I24"
     title = (
-        "Reading at any revision r in [compact, current] equals the model's state at r; below "
-        "compact gives compacted, above current gives future, on every node alike."
+        "On every node, a read at revision r in [compact, current] equals the model's state at r; "
+        "earlier revisions fail as compacted, later ones as future."
     )
     source = "etcd"
 
@@ -60,15 +60,17 @@ class PastStays(Invariant):
                 )
                 raise self.violated(
                     f"{p.name} at revision {revision} (compacted to {p.machine.compact_revision}, "
-                    f"now {p.machine.revision}): {keys[0]!r} is {found.get(keys[0])}, but was "
+                    f"now {p.machine.revision}): {keys[0]!r} is {found.get(keys[0])}, expected "
                     f"{expected.get(keys[0])}; {len(keys)} keys differ"
                 )
         compact, current = p.machine.compact_revision, p.machine.revision
         if compact > 1 and refusal_at(p, compact - 1) != COMPACTED:
             raise self.violated(
-                f"{p.name} reads at revision {compact - 1}, below its compact revision {compact}"
+                f"{p.name} served a read at revision {compact - 1}, below its compact revision "
+                f"{compact}"
             )
         if refusal_at(p, current + 1) != FUTURE_REVISION:
             raise self.violated(
-                f"{p.name} reads at revision {current + 1}, beyond its own, {current}"
+                f"{p.name} served a read at revision {current + 1}, above its current revision "
+                f"{current}"
             )

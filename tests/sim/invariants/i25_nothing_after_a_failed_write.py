@@ -1,8 +1,8 @@
-"""I25 (ATC'20): after a reported write or sync error the process has no further effect.
+"""I25 (ATC'20): a process has no further effects after a write or sync error.
 
-The disk may have dropped what it failed to write and call the next sync a success, so nothing
-that the process remembers of its disk can be believed any more. The error is reported when the
-loop learns of it; the thread that met it does so a little earlier, and must not go on writing.
+The disk may drop the failed write and report the next sync as successful, so the process can no
+longer trust its view of the disk. The writer thread sees the error shortly before the loop does,
+and must stop writing immediately.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 __all__ = ("NothingAfterAFailedWrite",)
 
 _REPORTED_WITHIN_NS = 2_000_000_000
-"""How long word of a failure may take from the thread to the loop: twice the slowest disk."""
+"""The time allowed for a failure to reach the loop: twice the latency of the slowest disk."""
 _STEP_NS = 100_000_000
-"""A longer time between two steps was a pause, and does not count as such."""
+"""The maximum time counted between two steps. Longer gaps are pauses."""
 
 
 class NothingAfterAFailedWrite(Invariant):
-    """Watches the log's disk, which is where promises are kept, and what leaves the process."""
+    """Observes the WAL's disk operations and the process's outgoing messages."""
 
     number = "I25"
     title = (
@@ -39,7 +39,8 @@ class NothingAfterAFailedWrite(Invariant):
         super().__init__(world)
         self._durable = durable_logs(world)
         self._since: dict[str, tuple[int, int]] = {}
-        """Process → (true time of its last step, time it has run since its disk failed)."""
+        """For each process, the true time of its last step and its running time since the
+        failure."""
 
     def started(self, p: Process) -> None:
         self._durable.begin(p)

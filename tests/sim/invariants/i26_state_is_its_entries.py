@@ -1,7 +1,7 @@
-"""I26 (etcd 3.5's postmortem): a store holds the image of exactly the entries 1 … applied index.
+"""I26 (etcd 3.5's postmortem): a store reflects exactly the entries up to its applied index.
 
-Data and index are never torn apart by a crash: what a process starts from, and what a snapshot
-brings, is compared with the history, key by key and lease by lease.
+A crash never leaves the data inconsistent with the index. All keys and leases are compared with the
+history at startup and after each snapshot install.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ __all__ = ("StateIsItsEntries",)
 
 
 class StateIsItsEntries(Invariant):
-    """Whatever the applied index says, the history knows the state that belongs to it."""
+    """Compares a store with the canonical state at its applied index."""
 
     number = "I26"
     title = (
-        "Backend content = image of applying exactly entries 1…applied index; data and index are "
-        "never torn apart by a crash."
+        "The store equals the result of applying entries 1…applied index; a crash never leaves "
+        "data and index inconsistent."
     )
     source = "etcd 3.5 postmortem"
 
@@ -39,7 +39,7 @@ class StateIsItsEntries(Invariant):
     def installed(self, p: Process, index: int, term: int) -> None:
         if p.machine.applied_index < index:
             raise self.violated(
-                f"{p.name} installed a snapshot of {index}, but its state is of entry "
+                f"{p.name} installed a snapshot at {index}, but its applied index is "
                 f"{p.machine.applied_index}"
             )
         self._check(p, "installed a snapshot")
@@ -52,8 +52,8 @@ class StateIsItsEntries(Invariant):
             return
         if machine.revision != revision:
             raise self.violated(
-                f"{p.name} {what} with entry {index} applied at revision {machine.revision}, "
-                f"which is revision {revision} for everybody else"
+                f"{p.name} {what} with entry {index} applied at revision {machine.revision}, but "
+                f"other members have revision {revision}"
             )
         found, expected = pairs_at(p, revision), canon.state_at(revision)
         if found != expected:
@@ -67,6 +67,6 @@ class StateIsItsEntries(Invariant):
         leases = canon.leases_at(index)
         if leases is not None and frozenset(machine.leases) != leases:
             raise self.violated(
-                f"{p.name} {what} with entry {index} applied and the leases "
-                f"{sorted(machine.leases)}; there were {sorted(leases)}"
+                f"{p.name} {what} with entry {index} applied and leases {sorted(machine.leases)}; "
+                f"expected {sorted(leases)}"
             )

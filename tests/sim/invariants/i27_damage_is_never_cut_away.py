@@ -1,10 +1,10 @@
-"""I27 (FAST'18): a damaged committed record is never served, voted with, or silently truncated.
+"""I27 (FAST'18): a corrupt committed record is never served, voted with, or silently truncated.
 
-A start that succeeds must bring back all that was durable when the member ended. If damage has
-made that impossible, the member has to refuse to start, which is not an event here. What it does
-bring back, I6 and I8 compare with what everybody else holds.
+A successful start must recover everything that was durable when the member stopped. If corruption
+prevents that, the member must fail to start, which this invariant does not observe. I6 and I8
+compare the recovered entries with the other members'.
 
-Whoever has lost its whole disk brings back nothing. It may only begin if that cannot matter.
+A member that lost its entire disk may start only if the loss cannot affect committed entries.
 """
 
 from __future__ import annotations
@@ -23,12 +23,10 @@ __all__ = ("DamageIsNeverCutAway",)
 
 
 class DamageIsNeverCutAway(Invariant):
-    """Compares the recovered log with the durable one of the member's last life."""
+    """Compares the recovered log with the log that was durable before the restart."""
 
     number = "I27"
-    title = (
-        "A damaged committed record is never served, never voted with, never silently truncated."
-    )
+    title = "A corrupt committed record is never served, voted with, or silently truncated."
     source = "FAST'18"
 
     def __init__(self, world: World) -> None:
@@ -42,19 +40,19 @@ class DamageIsNeverCutAway(Invariant):
             known = self._witness.entries.get(entry.index)
             if known is not None and known.term == entry.term and known != entry:
                 raise self.violated(
-                    f"{p.name} came back with a changed entry {entry.index} of term {entry.term}: "
-                    f"{known.data[:40]!r} became {entry.data[:40]!r}"
+                    f"{p.name} restarted with a modified entry {entry.index} of term "
+                    f"{entry.term}: {known.data[:40]!r} became {entry.data[:40]!r}"
                 )
         before = self._durable.before(p.member_id)
         if before is not None and not self._is_made_up_for(p):
             self._compare(p, before)
 
     def _is_made_up_for(self, p: Process) -> bool:
-        """Whether the others have all that this member's lost disk had helped to commit.
+        """Returns whether the other members hold every entry that the lost disk helped to commit.
 
-        It is so if a leader has let the member in, and a majority without it has an entry of that
-        leader's term on disk: `founding` says why. This excuses no damage, since a member asks to
-        be let in only if it finds nothing at all.
+        This is true if a leader admitted the member and a majority of the others has a durable
+        entry of that leader's term (see `founding`). It never excuses corruption, because a member
+        requests admission only if it has no data at all.
         """
         term = p.start.votes_from_term
         members, _ = self.world.decided
@@ -67,7 +65,7 @@ class DamageIsNeverCutAway(Invariant):
         start = p.start
         if start.hard_state.term < before.hard_state.term:
             raise self.violated(
-                f"{p.name} came back in term {start.hard_state.term}; term "
+                f"{p.name} restarted in term {start.hard_state.term}, but term "
                 f"{before.hard_state.term} was durable"
             )
         for entry in start.entries:
@@ -75,13 +73,13 @@ class DamageIsNeverCutAway(Invariant):
             if durable is None or durable == entry.term:
                 continue
             if durable < entry.term:
-                return  # A write that nobody waited for any more has replaced what was here.
+                return  # A later write that was never synced replaced this entry.
             raise self.violated(
-                f"{p.name} came back with entry {entry.index} of term {entry.term}; one of term "
-                f"{durable} was durable"
+                f"{p.name} restarted with entry {entry.index} of term {entry.term}, but one of "
+                f"term {durable} was durable"
             )
         last = start.base[0] + len(start.entries)
         if last < before.last:
             raise self.violated(
-                f"{p.name} came back with its log up to {last}; {before.last} was durable"
+                f"{p.name} restarted with last index {last}, but {before.last} was durable"
             )

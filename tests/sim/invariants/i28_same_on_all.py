@@ -1,8 +1,7 @@
-"""I28 (etcd #18667, #14571): equal applied index means equal state, outcome and error.
+"""I28 (etcd #18667, #14571): members at the same applied index have the same state and results.
 
-Each entry's outcome and the changes that it left in the store are compared with those of the
-first process that applied it. Whole states are hashed where that is rare: after a snapshot was
-installed, at a start, and at the end of a phase.
+Each entry's result and store changes are compared with those of the first process that applied it.
+The full state is hashed only after a snapshot install, at startup and at the end of a phase.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ __all__ = ("SameOnAll",)
 
 
 class SameOnAll(Invariant):
-    """Members with the CORRUPT alarm up are known to differ, and left out (I29)."""
+    """Skips members with an active CORRUPT alarm, which are known to differ (I29)."""
 
     number = "I28"
     title = (
-        "Same applied index ⇒ same state hash, same outcome, same error for each entry on all "
-        "nodes, whatever their sweep progress, clock or auth cache."
+        "Same applied index ⇒ same state hash, outcome and error for each entry on all nodes, "
+        "regardless of compaction progress, clock or auth cache."
     )
     source = "etcd #18667, #14571"
 
@@ -48,17 +47,18 @@ class SameOnAll(Invariant):
             known = (canon.revision, canon.error, canon.conf_valid)
             if item.entry != canon.entry:
                 raise self.violated(
-                    f"{p.name} applied another entry {item.entry.index} than {canon.process}"
+                    f"{p.name} and {canon.process} applied different entries at index "
+                    f"{item.entry.index}"
                 )
             if found != known and canon.shown:
                 raise self.violated(
-                    f"entry {item.entry.index} gave {p.name} (revision, error, valid) {found}, "
-                    f"and {canon.process} {known}"
+                    f"entry {item.entry.index} has (revision, error, valid) {found} on {p.name}, "
+                    f"but {known} on {canon.process}"
                 )
             if item.changes != canon.changes:
                 raise self.violated(
-                    f"entry {item.entry.index} changed on {p.name} {item.changes[:3]}, on "
-                    f"{canon.process} {canon.changes[:3]}"
+                    f"entry {item.entry.index} made changes {item.changes[:3]} on {p.name}, but "
+                    f"{canon.changes[:3]} on {canon.process}"
                 )
 
     def started(self, p: Process) -> None:

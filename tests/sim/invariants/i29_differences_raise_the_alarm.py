@@ -1,8 +1,8 @@
-"""I29 (etcd 3.5's postmortem): members that differ are found out within one check period.
+"""I29 (etcd 3.5's postmortem): divergent members are detected within one check period.
 
-The histories of all running members are hashed here, too, at the pace of the product's own
-check. Two that differ at equal revision and equal compact revision must lead to the CORRUPT
-alarm; one more period is granted for elections and for what could not be compared in the first.
+This invariant hashes the history of all running members independently. Different hashes at the same
+revision and compact revision must raise the CORRUPT alarm. One extra period is allowed for
+elections and for members that could not be compared in the first.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _NS = 1_000_000_000
 
 
 class DifferencesRaiseTheAlarm(Invariant):
-    """Looks twice per period; says nothing where the check is switched off."""
+    """Checks twice per period, unless the corruption check is disabled."""
 
     number = "I29"
     title = (
@@ -73,11 +73,11 @@ class DifferencesRaiseTheAlarm(Invariant):
             return
         if self._differ_since is None:
             self._differ_since, self._who = now, pair
-        # A check takes time, and finds nobody to ask while members are down or without a leader.
+        # A check takes time, and cannot run while members are down or there is no leader.
         elif now - self._differ_since > 2 * period + 10 * _NS:
             raise self.violated(
-                f"{self._who} differ since {self._differ_since} ns, and after "
-                f"{(now - self._differ_since) / _NS:.1f} s no CORRUPT alarm is up (check period "
+                f"{self._who} have differed since {self._differ_since} ns, but no CORRUPT alarm "
+                f"was raised after {(now - self._differ_since) / _NS:.1f} s (check period "
                 f"{period / _NS:.1f} s)"
             )
 

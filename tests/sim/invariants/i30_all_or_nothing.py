@@ -1,7 +1,7 @@
-"""I30 (etcd): a transaction is all or nothing, and its compares see the state before it.
+"""I30 (etcd): a transaction is atomic, and its compares see the state before it.
 
-A failed one changes neither keys, leases nor revision. What each transaction should do, and
-answer, a model says that was written from the API's description.
+A failed transaction changes no keys, leases or revision. The expected effects and responses come
+from a model written from the API specification.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ _KINDS = frozenset((CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN))
 
 
 def difference(item: Applied) -> str | None:
-    """How an entry's effect departs from what the model expects; None if it does not."""
+    """Describes how an entry's effect differs from the model's prediction, or returns None."""
     expected = item.canon.expected
     if expected is None:
         return None
     if item.result.error != expected.error:
-        return f"the outcome is {item.result.error!r}, it should be {expected.error!r}"
+        return f"the outcome is {item.result.error!r}, expected {expected.error!r}"
     found = tuple(
         (change.revision, change.sub, change.kind == DELETE, change.kv) for change in item.changes
     )
     if found != expected.events:
-        return f"it changed {found[:4]}, it should have changed {expected.events[:4]}"
+        return f"the changes are {found[:4]}, expected {expected.events[:4]}"
     return None
 
 
 class AllOrNothing(Invariant):
-    """The first appliance of each put, delete and transaction; I28 sees to the others."""
+    """Checks the first application of each put, delete and transaction. I28 covers the rest."""
 
     number = "I30"
     title = (
-        "A txn is all or nothing; its compares see the state before it; a failed one changes "
-        "neither keys, leases nor revision."
+        "A transaction is atomic; its compares see the state before it; a failed one changes no "
+        "keys, leases or revision."
     )
     source = "etcd"
 
@@ -61,8 +61,8 @@ class AllOrNothing(Invariant):
                 continue
             if item.result.error is not None and item.changes:
                 raise self.violated(
-                    f"{p.name}: entry {item.entry.index} was refused "
-                    f"({item.result.error!r}) and changed {item.changes[0].key!r}"
+                    f"{p.name}: entry {item.entry.index} was rejected ({item.result.error!r}) but "
+                    f"changed {item.changes[0].key!r}"
                 )
             if item.first:
                 what = difference(item)
@@ -78,6 +78,6 @@ class AllOrNothing(Invariant):
         found = TxnResponse.FromString(item.result.body)
         if found != expected.answer:
             raise self.violated(
-                f"{p.name}: transaction {item.entry.index} is answered {found!s:.300}, it should "
-                f"be {expected.answer!s:.300}"
+                f"{p.name}: transaction {item.entry.index} returned {found!s:.300}, expected "
+                f"{expected.answer!s:.300}"
             )

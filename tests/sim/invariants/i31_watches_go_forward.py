@@ -1,7 +1,7 @@
 """I31 (etcd #15271): revisions on one watch never decrease.
 
-Across leader changes and snapshot restores, which the stream outlives; a client that reconnects
-begins another watch, from where it stood.
+This holds across leader changes and snapshot restores. A client that reconnects starts a new watch
+from its last revision.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _Last:
 
 
 class WatchesGoForward(Invariant):
-    """Events, and the headers of what carries events or marks."""
+    """Checks event revisions, and the headers of event responses and progress notifications."""
 
     number = "I31"
     title = (

@@ -22,7 +22,7 @@ class _Seen:
 
 
 class NoEventTwice(Invariant):
-    """Counts (revision, key, kind); more often than it happened is too often."""
+    """Counts deliveries of each (revision, key, kind) and compares them with the history."""
 
     number = "I32"
     title = "No event (revision, key) is delivered twice on a watch."

@@ -1,7 +1,7 @@
-"""I33 (etcd #17529): a watch gets exactly the events of its range and filter, none missing.
+"""I33 (etcd #17529): a watch receives exactly the events that match its range and filters.
 
-Checked as each response arrives: it must hold what happened between the one before it and its
-own last event. What lies behind the last response, a client cannot miss yet.
+Each response must contain all events between the previous response and its own last event. Later
+events are not required yet.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ __all__ = ("ExactlyItsEvents",)
 
 
 class ExactlyItsEvents(Invariant):
-    """Against the event log; the pieces of a fragmented response are put together first."""
+    """Compares responses with the event log, after reassembling fragments."""
 
     number = "I33"
     title = (
-        "From its start to the last revision or mark received, a watch got exactly the model's "
-        "events in its range and filter - none missing, none extra."
+        "From its start to the last revision or progress notification received, a watch got "
+        "exactly the model's events that match its range and filters."
     )
     source = "etcd #17529"
 
@@ -50,6 +50,6 @@ class ExactlyItsEvents(Invariant):
             extra = [item for item in found if item not in wanted][:3]
             raise self.violated(
                 f"{name_of(record)}, served up to {delivered.position}, got {len(found)} events "
-                f"up to {last} instead of {len(wanted)}: missing {missing}, not owed {extra}"
+                f"up to {last} instead of {len(wanted)}: missing {missing}, unexpected {extra}"
             )
         delivered.position = last

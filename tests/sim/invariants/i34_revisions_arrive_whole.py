@@ -1,4 +1,4 @@
-"""I34 (etcd): the events of one revision arrive together, or as marked fragments side by side."""
+"""I34 (etcd): the events of a revision arrive in one response or in consecutive fragments."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class _Before:
 
 
 class RevisionsArriveWhole(Invariant):
-    """Looks at where one response ends and the next begins (that none is missing: I33)."""
+    """Checks the boundaries between responses. I33 checks for missing events."""
 
     number = "I34"
     title = (
@@ -38,14 +38,14 @@ class RevisionsArriveWhole(Invariant):
         before = self._before.of(record)
         if before.fragment and not response.events and not response.canceled:
             raise self.violated(
-                f"{name_of(record)} got something else between the fragments of revision "
+                f"{name_of(record)} got another response between the fragments of revision "
                 f"{before.revision}"
             )
         if response.events:
             if response.events[0].kv.mod == before.revision and not before.fragment:
                 raise self.violated(
-                    f"{name_of(record)} got revision {before.revision} in two responses, the "
-                    "first of them not marked as a fragment"
+                    f"{name_of(record)} got revision {before.revision} in two responses, but the "
+                    "first was not marked as a fragment"
                 )
             before.revision = response.events[-1].kv.mod
         before.fragment = response.fragment

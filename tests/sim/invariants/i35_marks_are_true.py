@@ -1,4 +1,4 @@
-"""I35 (etcd #15220): a progress mark r means every event ≤ r was handed over, and none follows."""
+"""I35 (etcd #15220): a progress notification for revision r follows all events up to r."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ __all__ = ("MarksAreTrue",)
 
 
 class MarksAreTrue(Invariant):
-    """At each mark nothing may be owed any more; what follows must be newer."""
+    """Checks that no event is outstanding at a notification, and that later events are newer."""
 
     number = "I35"
     title = (
-        "A progress mark r means every event ≤ r was already handed over, and no later event is "
-        "≤ r."
+        "A progress notification for r means that every event ≤ r was already delivered, and no "
+        "later event is ≤ r."
     )
     source = "etcd #15220"
 
@@ -37,8 +37,8 @@ class MarksAreTrue(Invariant):
         for event in response.events:
             if event.kv.mod <= mark[0]:
                 raise self.violated(
-                    f"{name_of(record)} got revision {event.kv.mod} ({event.kv.key!r}) after the "
-                    f"progress mark {mark[0]}"
+                    f"{name_of(record)} got revision {event.kv.mod} ({event.kv.key!r}) after a "
+                    f"progress notification for {mark[0]}"
                 )
             delivered.position = event.kv.mod
         if not response.progress:
@@ -46,8 +46,8 @@ class MarksAreTrue(Invariant):
         missing = owed(self._canon, record, delivered.position, response.revision)
         if missing:
             raise self.violated(
-                f"{name_of(record)} got the progress mark {response.revision}, but is still owed "
-                f"{len(missing)} events, the first at revision {missing[0].kv.mod}"
+                f"{name_of(record)} got a progress notification for {response.revision}, but is "
+                f"missing {len(missing)} events, the first at revision {missing[0].kv.mod}"
             )
         mark[0] = max(mark[0], response.revision)
         delivered.position = max(delivered.position, response.revision)

@@ -1,7 +1,8 @@
-"""I36 (etcd #18089, #19179): a start at or above the compact revision is served in full.
+"""I36 (etcd #18089, #19179): a watch that starts at or above the compact revision is served in
+full.
 
-Below it the watch ends, with the compact revision told. That nothing is missing from what is
-served, events at the compact revision itself included, I33 sees to.
+A watch below it is canceled with the compact revision. I33 checks that no events are missing,
+including those at the compact revision itself.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ __all__ = ("CompactedOnlyBelow",)
 
 
 class CompactedOnlyBelow(Invariant):
-    """Judges each cancellation for compaction, and the first events after a compaction."""
+    """Checks each cancellation due to compaction."""
 
     number = "I36"
     title = (
-        "A start revision ≥ compact revision is served in full, including events at that very "
-        "revision; below it the watch ends with the compact revision told."
+        "A start revision ≥ compact revision is served in full, including events at that "
+        "revision; below it, the watch is canceled with the compact revision."
     )
     source = "etcd #18089, #19179"
 
@@ -41,13 +42,13 @@ class CompactedOnlyBelow(Invariant):
         if response.canceled and compact:
             if compact > self._canon.compacted:
                 raise self.violated(
-                    f"{name_of(record)} ended with compact revision {compact}; nobody compacted "
-                    f"beyond {self._canon.compacted}"
+                    f"{name_of(record)} was canceled with compact revision {compact}, but the "
+                    f"latest compaction is at {self._canon.compacted}"
                 )
             if delivered.position + 1 >= compact:
                 raise self.violated(
-                    f"{name_of(record)} ended as compacted at {compact}, though it had been "
-                    f"served up to {delivered.position} and so needed nothing below it"
+                    f"{name_of(record)} was canceled as compacted at {compact}, although it had "
+                    f"been served up to {delivered.position} and needed no compacted revision"
                 )
         if response.events:
             delivered.position = response.events[-1].kv.mod

@@ -1,7 +1,7 @@
-"""I37 (etcd #20221): nothing below the start, and every event tells its past as it was.
+"""I37 (etcd #20221): a watch receives nothing before its start revision, and `prev_kv` is correct.
 
-A watch with a future start receives neither events nor marks below it; `prev_kv` and "created"
-equal the model at revision − 1. A previous pair that is compacted may be left out.
+This covers both events and progress notifications. `prev_kv` and the creation flag match the model
+at revision − 1. A compacted previous pair may be omitted.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ __all__ = ("NothingBeforeTheStart",)
 
 
 class NothingBeforeTheStart(Invariant):
-    """Needs no memory: each response is judged by itself."""
+    """Checks each response independently."""
 
     number = "I37"
     title = (
-        "A watch with a future start receives neither events nor marks below it; prev_kv and "
-        "is_create equal the model at revision − 1."
+        "A watch with a future start receives no events or progress notifications below it; "
+        "prev_kv and is_create equal the model at revision − 1."
     )
     source = "etcd #20221"
 
@@ -36,7 +36,9 @@ class NothingBeforeTheStart(Invariant):
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
         start = record.start_revision
         if response.progress and response.revision < start:
-            raise self.violated(f"{name_of(record)} got the progress mark {response.revision}")
+            raise self.violated(
+                f"{name_of(record)} got a progress notification for {response.revision}"
+            )
         for event in response.events:
             if event.kv.mod < start:
                 raise self.violated(
@@ -49,13 +51,13 @@ class NothingBeforeTheStart(Invariant):
         past = self._canon.state_of_key(kv.key, kv.mod - 1)
         if event.kind == "put" and (kv.create == kv.mod) != (past is None):
             raise self.violated(
-                f"{name_of(record)}: the put of {kv.key!r} at revision {kv.mod} says created at "
-                f"{kv.create}, though before it there was {past}"
+                f"{name_of(record)}: the put of {kv.key!r} at revision {kv.mod} has create "
+                f"revision {kv.create}, but the previous pair was {past}"
             )
         wanted = past if record.prev_kv else None
         compacted = event.prev is None and kv.mod - 1 < self._canon.compacted
         if event.prev != wanted and not compacted:
             raise self.violated(
-                f"{name_of(record)}: the {event.kind} of {kv.key!r} at revision {kv.mod} tells "
-                f"{event.prev} as the pair before, it was {wanted}"
+                f"{name_of(record)}: the {event.kind} of {kv.key!r} at revision {kv.mod} has "
+                f"prev_kv {event.prev}, expected {wanted}"
             )

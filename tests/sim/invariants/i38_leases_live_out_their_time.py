@@ -1,8 +1,7 @@
 """I38 (etcd's lessor): no lease expires before its last keep-alive + TTL, in true time.
 
-Less the declared drift: clocks run at 90 to 110 % of true time. The instant of a renewal is
-taken where it happens, at the lessor that answers it; it counts from when a client has that
-answer. After a leader change the same bound holds: it knows of no leaders.
+The limit allows for clock drift (90 to 110% of true time) and also holds across leader changes. A
+renewal is timed at the lessor, and applies once the client has received the response.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ __all__ = ("LeasesLiveOutTheirTime",)
 
 _NS = 1_000_000_000
 _FASTEST_PERCENT = 110
-"""How fast a clock may run."""
+"""The maximum clock rate."""
 
 
 class LeasesLiveOutTheirTime(Invariant):
-    """One earliest end per lease, moved by each renewal that a client has heard of."""
+    """Tracks each lease's earliest allowed expiry, extended by every acknowledged renewal."""
 
     number = "I38"
     title = (
@@ -44,11 +43,11 @@ class LeasesLiveOutTheirTime(Invariant):
         super().__init__(world)
         self._canon = canon_of(world)
         self._granted: dict[int, int] = {}
-        """Lease → true time at which its grant was first applied."""
+        """The true time at which each lease's grant was first applied."""
         self._renewed: dict[int, int] = {}
-        """Lease → true time at which some lessor last said yes."""
+        """The true time at which a lessor last renewed each lease."""
         self._earliest: dict[int, int] = {}
-        """Lease → true time before which it must not expire."""
+        """The earliest true time at which each lease may expire."""
 
     def started(self, p: Process) -> None:
         lessor = p.core.lessor
@@ -90,7 +89,7 @@ class LeasesLiveOutTheirTime(Invariant):
         earliest = self._earliest.get(lease_id, 0)
         if now < earliest:
             raise self.violated(
-                f"lease {lease_id} expired by entry {entry.index} of term {entry.term} "
-                f"{(earliest - now) / _NS:.3f} s before its time (at {now} ns; granted at "
+                f"lease {lease_id} was expired by entry {entry.index} of term {entry.term} "
+                f"{(earliest - now) / _NS:.3f} s early (at {now} ns; granted at "
                 f"{self._granted.get(lease_id)}, last renewed at {self._renewed.get(lease_id)})"
             )

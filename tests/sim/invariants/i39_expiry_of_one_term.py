@@ -1,7 +1,7 @@
-"""I39 (etcd #15247, #12528): an expiry decided in one term takes no effect in a later one.
+"""I39 (etcd #15247, #12528): an expiry proposed in one term has no effect in a later one.
 
-And only a leader decides one: the request id in the entry names the member that did, the entry's
-payload the term in which it led.
+Only leaders propose expiries. The entry's request ID identifies the proposer, and its payload holds
+the proposer's term.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _MEMBER_SHIFT = 48
 
 
 class ExpiryOfOneTerm(Invariant):
-    """Books who led which term, and looks at each LEASE_EXPIRE entry."""
+    """Records the leader of each term and checks every LEASE_EXPIRE entry."""
 
     number = "I39"
     title = (
-        "An expiry decided in one term takes no effect in a later one; a follower never "
-        "originates one."
+        "An expiry proposed in one term has no effect in a later one; a follower never proposes "
+        "one."
     )
     source = "etcd #15247, #12528"
 
@@ -54,13 +54,13 @@ class ExpiryOfOneTerm(Invariant):
             term, leases, _ = read_expiry(command.payload)
             if term != item.entry.term and item.changes:
                 raise self.violated(
-                    f"{p.name}: entry {item.entry.index} of term {item.entry.term} carries out an "
-                    f"expiry of {leases} decided in term {term}"
+                    f"{p.name}: entry {item.entry.index} of term {item.entry.term} applied an "
+                    f"expiry of {leases} proposed in term {term}"
                 )
             leader = self._leaders.get(term)
             who = command.request_id >> _MEMBER_SHIFT & _MEMBER_BITS
             if leader is not None and who != leader & _MEMBER_BITS:
                 raise self.violated(
-                    f"the expiry of {leases} in entry {item.entry.index} was decided by member "
-                    f"…{who:x} for term {term}, which {leader:x} led"
+                    f"the expiry of {leases} in entry {item.entry.index} was proposed by member "
+                    f"…{who:x} in term {term}, whose leader was {leader:x}"
                 )

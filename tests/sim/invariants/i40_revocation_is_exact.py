@@ -1,7 +1,7 @@
 """I40 (etcd): a revocation deletes exactly the keys attached at that moment, in one revision.
 
-A key put again without the lease, or with another, survives; attaching to an unknown lease fails
-and changes nothing; and which leases there are is the same on all nodes.
+A key that was rewritten without the lease or with a different one survives. Attaching a key to an
+unknown lease fails without effect. All nodes have the same leases.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _KINDS = frozenset((CommandKind.LEASE_GRANT, CommandKind.LEASE_REVOKE, CommandKi
 
 
 class RevocationIsExact(Invariant):
-    """Effects of the first appliance against the model; the set of leases on every process."""
+    """Compares first applications with the model, and checks the lease set on every process."""
 
     number = "I40"
     title = (
@@ -57,6 +57,6 @@ class RevocationIsExact(Invariant):
         expected = self._canon.leases_at(index)
         if expected is not None and frozenset(p.machine.leases) != expected:
             raise self.violated(
-                f"{p.name} has the leases {sorted(p.machine.leases)} after entry {index}; there "
-                f"should be {sorted(expected)}"
+                f"{p.name} has leases {sorted(p.machine.leases)} after entry {index}; expected "
+                f"{sorted(expected)}"
             )

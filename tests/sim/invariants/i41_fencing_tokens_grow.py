@@ -1,8 +1,8 @@
-"""I41 (Jepsen on etcd 3.4.3): a lock's fencing token grows, and an older one opens nothing.
+"""I41 (Jepsen on etcd 3.4.3): fencing tokens increase, and stale tokens are rejected.
 
-A lock key is taken by a transaction that compares its creation with 0 and puts it; its token is
-the create revision. A fenced write compares the lock key's create revision with the token. What
-a paused holder still sends with its old token must be refused.
+A lock is acquired by a transaction that puts the lock key if its create revision is 0. The token is
+the new create revision. A fenced write compares the key's create revision with the token, so a
+paused holder's writes with an old token must fail.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ __all__ = ("FencingTokensGrow",)
 
 
 class FencingTokensGrow(Invariant):
-    """Judges what clients were told; the log's own transactions are judged by I30."""
+    """Checks client responses. I30 checks the transactions in the log."""
 
     number = "I41"
     title = (
-        "A lock's fencing token grows with every acquisition, and a fenced write with an older "
-        "token is refused."
+        "A lock's fencing token increases with every acquisition, and a fenced write with an "
+        "older token is rejected."
     )
     source = "Jepsen, etcd 3.4.3"
 
@@ -33,9 +33,9 @@ class FencingTokensGrow(Invariant):
         super().__init__(world)
         self._canon = canon_of(world)
         self._acquired: dict[int, bytes] = {}
-        """Revision of an acquisition → its lock."""
+        """The lock acquired at each revision."""
         self._tokens: dict[bytes, tuple[int, int]] = {}
-        """Lock → (true time of the answer, token) of the newest acquisition that is known."""
+        """The (response time, token) of each lock's latest known acquisition."""
 
     def completed(self, op: Operation) -> None:
         request, response = op.request, op.response
@@ -59,11 +59,13 @@ class FencingTokensGrow(Invariant):
         known = self._tokens.get(lock)
         if known is not None and token <= known[1] and known[0] <= op.call:
             raise self.violated(
-                f"client {op.client} took lock {lock!r} with token {token}, after one with token "
-                f"{known[1]} had been taken"
+                f"client {op.client} acquired lock {lock!r} with token {token} after an "
+                f"acquisition with token {known[1]}"
             )
         if other != lock:
-            raise self.violated(f"the locks {lock!r} and {other!r} were taken at revision {token}")
+            raise self.violated(
+                f"locks {lock!r} and {other!r} were both acquired at revision {token}"
+            )
         if op.ret is not None and (known is None or token > known[1]):
             self._tokens[lock] = (op.ret, token)
 
@@ -74,5 +76,5 @@ class FencingTokensGrow(Invariant):
         if op.response.revision <= self._canon.last_revision and compare.operand not in creates:
             raise self.violated(
                 f"client {op.client} wrote at revision {op.response.revision} with token "
-                f"{compare.operand!r} of lock {compare.key!r}, which then had {creates}"
+                f"{compare.operand!r} of lock {compare.key!r}, but the valid tokens were {creates}"
             )

@@ -1,10 +1,9 @@
-"""I42 (issues of Eureka, Consul and ZooKeeper): silence is found in time, and never early.
+"""I42 (Eureka, Consul and ZooKeeper issues): instances expire promptly, but never early.
 
-An instance whose heartbeat was answered is DOWN no earlier than its TTL after that, and gone no
-earlier than TTL and grace; clocks run at 90 to 110 % of true time. It counts when the client
-asked, so the bound is a little low, and knows of no leaders: a change of them cannot shorten it.
-Once nothing goes wrong any more and everybody has fallen silent, DOWN and removal come within
-one check and one commit.
+After an acknowledged heartbeat, an instance is not marked DOWN before its TTL, nor removed before
+its TTL plus grace period. The limit is measured from the client's send time, allows for clock drift
+(90 to 110% of true time), and holds across leader changes. Once faults and heartbeats have stopped,
+both transitions must occur within one check period plus one commit.
 """
 
 from __future__ import annotations
@@ -33,20 +32,20 @@ _NS: Final = 1_000_000_000
 _FASTEST_PERCENT: Final = 110
 _HEARD_MAX: Final = 64
 _CONFIRMED: Final = "an operator confirmed"
-"""Why somebody goes who was silent, and is given no grace."""
+"""The removal reason for an unresponsive instance that gets no grace period."""
 _CHECKED_NS: Final = _NS
-"""What finding it out and committing it may take, as the product promises."""
+"""The time that the product allows for detecting and committing an expiry."""
 
 
 class InstancesLiveOutTheirTime(Invariant):
-    """One earliest end per instance, moved by each heartbeat that a client knows was heard."""
+    """Tracks each instance's earliest allowed expiry, extended by every acknowledged heartbeat."""
 
     number = "I42"
     title = (
         "An instance vanishes from every view within TTL + one check period + one commit of its "
         "last heartbeat, and never earlier."
     )
-    source = "the mission; Eureka's and Consul's late and early evictions"
+    source = "project requirements; late and early evictions in Eureka and Consul"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -54,14 +53,14 @@ class InstancesLiveOutTheirTime(Invariant):
         self._canon = canon_of(world)
         self._seen = 0
         self._heard: dict[str, deque[tuple[int, int]]] = {}
-        """Instance → (asked, answered) of heartbeats that were answered with a TTL."""
+        """The (send time, response time) of each instance's acknowledged heartbeats."""
         self._touched: dict[str, int] = {}
-        """Instance → the last moment at which a request about it may have been on its way."""
+        """The latest time at which a request for each instance may have been in flight."""
         self._calm_ns: int | None = None
-        """Since when nothing goes wrong, and the leader is the same."""
+        """The time since which there have been no faults or leader changes."""
         self._term = 0
         self._guarded = False
-        """A guard was on since then."""
+        """Whether self-preservation has been active since then."""
 
     def started(self, p: Process) -> None:
         self._book.observe(p)
@@ -95,7 +94,8 @@ class InstancesLiveOutTheirTime(Invariant):
             return
         if after is None:
             if step.why.startswith("expired") or step.why == "LEASE_EXPIRE":
-                # Nobody was answered once that was decided: every answer so far counts.
+                # No heartbeat is acknowledged after the decision, so all acknowledgments so far
+                # apply.
                 lives_s = before.ttl_s + (0 if _CONFIRMED in step.why else before.grace_s)
                 self._not_early(step, before, step.at_ns, lives_s, "removed")
                 self._not_late(step, before.ttl_s + before.grace_s, "removed")
@@ -112,9 +112,9 @@ class InstancesLiveOutTheirTime(Invariant):
         if step.at_ns < earliest:
             raise self.violated(
                 f"{step.name} was {what} at revision {step.revision} ({step.why}), "
-                f"{(earliest - step.at_ns) / _NS:.3f} s before its time: a heartbeat that was "
-                f"asked for at {max(asked)} ns was answered, TTL {before.ttl_s} s, grace "
-                f"{before.grace_s} s, now {step.at_ns} ns"
+                f"{(earliest - step.at_ns) / _NS:.3f} s early: a heartbeat sent at {max(asked)} "
+                f"ns was acknowledged, TTL {before.ttl_s} s, grace {before.grace_s} s, now "
+                f"{step.at_ns} ns"
             )
 
     def _not_late(self, step: Step, lives_s: int, what: str) -> None:
@@ -130,8 +130,8 @@ class InstancesLiveOutTheirTime(Invariant):
         if step.at_ns > latest:
             raise self.violated(
                 f"{step.name} was {what} at revision {step.revision} only "
-                f"{(step.at_ns - since) / _NS:.3f} s after anybody asked for it, with {lives_s} s "
-                "to live, a healthy leader and no guard"
+                f"{(step.at_ns - since) / _NS:.3f} s after its last request, despite a lifetime "
+                f"of {lives_s} s, a healthy leader and no self-preservation"
             )
 
     def phase_ended(self, name: str) -> None:
@@ -145,6 +145,6 @@ class InstancesLiveOutTheirTime(Invariant):
             left = sorted(name for name, state in self._book.now().items() if state.owned)
             if left:
                 raise self.violated(
-                    f"nobody has sent a heartbeat for longer than every TTL, grace and guard, and "
-                    f"still there are {left}"
+                    "instances remain after every TTL, grace period and self-preservation period "
+                    f"has passed without heartbeats: {left}"
                 )

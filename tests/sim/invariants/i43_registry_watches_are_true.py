@@ -1,7 +1,7 @@
-"""I43 (Consul's index, consul #2671 and others): what a watcher knows is what there is.
+"""I43 (Consul's index, consul #2671 and others): a watcher's view matches the registry.
 
-After each response the watcher's picture is the registry's at the revision it was told, no
-revision goes back, on a stream or from one to the next, and nobody is woken for nothing.
+After each response, the view equals the registry's state at the response's revision. Revisions
+never decrease within or across streams, and there are no spurious notifications.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ __all__ = ("RegistryWatchesAreTrue",)
 
 
 class RegistryWatchesAreTrue(Invariant):
-    """Follows every stream, and the revisions of answers by member."""
+    """Tracks every watch stream, and the revisions in each member's responses."""
 
     number = "I43"
     title = (
-        "The registry's revision never falls on a stream, across resumes, or among the answers "
-        "of one member; a watcher is woken only when its answer has changed."
+        "The registry's revision never decreases on a stream, across resumes, or in one member's "
+        "responses; a watcher is notified only when its result has changed."
     )
     source = "Consul's blocking queries; Kubernetes' list and watch"
 
@@ -39,9 +39,10 @@ class RegistryWatchesAreTrue(Invariant):
         super().__init__(world)
         self._book = instances_of(world)
         self._newest: dict[tuple[str, int, str], tuple[int, int, int]] = {}
-        """(Member, incarnation, service) → (told at, revision, service revision), the newest."""
+        """The latest (response time, revision, service revision), by (member, incarnation,
+        service)."""
         self._known: list[tuple[int, int]] = [(0, 0)]
-        """(Told at, revision) that a linearizable answer may not go behind, ascending."""
+        """Ascending (response time, revision) pairs, the lower bounds for linearizable reads."""
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
         self._book.follow(p, entries, results)
@@ -53,16 +54,18 @@ class RegistryWatchesAreTrue(Invariant):
         if answer.revision < last:
             raise self.violated(
                 f"watcher {watch.client} of {watch.scope} at {watch.member} was at revision "
-                f"{last}, and is told {answer.revision}"
+                f"{last}, but received {answer.revision}"
             )
         if len(watch.answers) == 1 and not watch.after and not answer.is_snapshot:
-            raise self.violated(f"watcher {watch.client} begins without a snapshot: {answer}")
+            raise self.violated(f"watcher {watch.client} started without a snapshot: {answer}")
         state = watch.state
         if answer.is_snapshot:
             state.clear()
             state.update(answer.snapshot)
         elif not answer.events and not answer.is_progress:
-            raise self.violated(f"watcher {watch.client} was woken for nothing: {answer}")
+            raise self.violated(
+                f"watcher {watch.client} received a spurious notification: {answer}"
+            )
         self._take_events(watch, answer, last)
         self._compare(watch, answer)
 
@@ -70,15 +73,19 @@ class RegistryWatchesAreTrue(Invariant):
         for event in answer.events:
             if not last < event.revision <= answer.revision:
                 raise self.violated(
-                    f"watcher {watch.client} was at {last}, and is told of {event} up to "
-                    f"{answer.revision}"
+                    f"watcher {watch.client} was at {last}, but received {event} in a response up "
+                    f"to {answer.revision}"
                 )
             before = watch.state.pop(event.name, None)
             if event.left and before is None:
-                raise self.violated(f"watcher {watch.client} loses what it never had: {event}")
+                raise self.violated(
+                    f"watcher {watch.client} received the removal of an unknown instance: {event}"
+                )
             if not event.left:
                 if before == event.shown:
-                    raise self.violated(f"watcher {watch.client} is told what it knows: {event}")
+                    raise self.violated(
+                        f"watcher {watch.client} received a redundant event: {event}"
+                    )
                 watch.state[event.name] = event.shown
 
     def _compare(self, watch: Watch, answer: WatchAnswer) -> None:
@@ -93,12 +100,12 @@ class RegistryWatchesAreTrue(Invariant):
             names = sorted({*watch.state, *there})
             wrong = [name for name in names if watch.state.get(name) != there.get(name)][0]
             raise self.violated(
-                f"watcher {watch.client} of {watch.scope} at {watch.member} is told everything up "
-                f"to {answer.revision}; of {wrong} it knows {watch.state.get(wrong)}, and it is "
+                f"watcher {watch.client} of {watch.scope} at {watch.member} is at revision "
+                f"{answer.revision} and has {wrong} as {watch.state.get(wrong)}, expected "
                 f"{there.get(wrong)}"
             )
 
-    # ---- answers ---------------------------------------------------------------------------
+    # ---- responses
 
     def registry_told(self, call: Call) -> None:
         if call.outcome is Outcome.OK and call.revision > self._known[-1][1]:
@@ -113,7 +120,7 @@ class RegistryWatchesAreTrue(Invariant):
         back = reading.revision < revision or reading.service_revision < service_revision
         if back and told_ns < reading.invoked_ns:
             raise self.violated(
-                f"{p.name} answered for {reading.service} at revision {revision} (of the service: "
+                f"{p.name} served {reading.service} at revision {revision} (service revision "
                 f"{service_revision}), and later at {reading.revision} "
                 f"({reading.service_revision})"
             )
@@ -125,8 +132,8 @@ class RegistryWatchesAreTrue(Invariant):
             )
             if reading.revision < known:
                 raise self.violated(
-                    f"{p.name} answered as of {reading.revision}, linearizable, and a client knew "
-                    f"of {known} before it was asked"
+                    f"{p.name} served a linearizable read at revision {reading.revision}, but a "
+                    f"client had seen {known} before it was sent"
                 )
             if reading.revision > self._known[-1][1]:
                 self._known.append((now_ns, reading.revision))

@@ -1,7 +1,7 @@
-"""I44 (Consul #3687, CoreDNS): an answer names exactly those that should be asked.
+"""I44 (Consul #3687, CoreDNS): lookups return the correct instances.
 
-DNS and healthy-only questions are answered from instances that are routable at the revision the
-answer is as of; other questions name all that there are then.
+DNS and healthy-only lookups return instances that are routable at the response's revision. Other
+lookups return all instances at that revision.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ __all__ = ("NamesLeadToTheLiving",)
 
 
 class NamesLeadToTheLiving(Invariant):
-    """Compares each answer with the committed history at its revision."""
+    """Compares each response with the committed history at its revision."""
 
     number = "I44"
     title = (
-        "DNS answers, and answers to healthy-only questions, name only instances that were "
-        "routable at the revision of the answer."
+        "DNS and healthy-only lookups return only instances that were routable at the response's "
+        "revision."
     )
-    source = "Consul's and CoreDNS's answers that outlive their instances"
+    source = "stale lookup results in Consul and CoreDNS"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -50,8 +50,8 @@ class NamesLeadToTheLiving(Invariant):
             wrong = sorted(set(reading.shown) - good)
             if wrong:
                 raise self.violated(
-                    f"DNS of {p.name} names {wrong} for {reading.service} at revision "
-                    f"{reading.revision}; routable are {sorted(good)}"
+                    f"DNS on {p.name} returned {wrong} for {reading.service} at revision "
+                    f"{reading.revision}; the routable addresses are {sorted(good)}"
                 )
             return
         wanted = {
@@ -60,6 +60,6 @@ class NamesLeadToTheLiving(Invariant):
         }
         if reading.shown != wanted:
             raise self.violated(
-                f"{p.name} was asked for {reading.service} (healthy: {reading.healthy}) and "
-                f"answered as of {reading.revision} {reading.shown}; there were {wanted}"
+                f"{p.name} returned {reading.shown} for {reading.service} (healthy: "
+                f"{reading.healthy}) at revision {reading.revision}; expected {wanted}"
             )

@@ -1,7 +1,7 @@
-"""I46 (etcd, CVE-2021-28235 and kin): an entry takes effect if who asks has every right it needs.
+"""I46 (etcd, CVE-2021-28235 and similar): an entry requires all permissions that it uses.
 
-Every leaf of a request counts, in both branches of a transaction, by the rights as of the entry
-itself: what changed before it in the log, however shortly, has changed for it.
+Every operation in both branches of a transaction is checked against the permissions at the entry's
+index, including changes made by the immediately preceding entry.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ _FOR_WANT_OF_RIGHTS: Final = (
 
 
 class RightsDecide(Invariant):
-    """Each entry at each process, against the verdict of a plain reading."""
+    """Compares each entry's result on each process with the authorization model."""
 
     number = "I46"
-    title = "An entry is refused exactly if who asks lacks a right that some part of it needs."
+    title = (
+        "An entry is denied if and only if its principal lacks a permission that some part of it "
+        "requires."
+    )
     source = "etcd"
 
     def __init__(self, world: World) -> None:
@@ -47,6 +50,6 @@ class RightsDecide(Invariant):
             wanted, found = verdicts[item.entry.index], item.result.error
             if found != wanted and (wanted is not None or found in _FOR_WANT_OF_RIGHTS):
                 raise self.violated(
-                    f"{p.name}: entry {item.entry.index} ended with {found!r}; by the rights as of "
-                    f"that entry it is {wanted!r}"
+                    f"{p.name}: entry {item.entry.index} returned {found!r}, but the permissions "
+                    f"at that index require {wanted!r}"
                 )

@@ -1,4 +1,4 @@
-"""I47 (etcd #11651): who has applied the same entries has the same users, roles and tokens."""
+"""I47 (etcd #11651): members at the same applied index have the same users, roles and tokens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ __all__ = ("SameUsersOnAll",)
 
 
 class SameUsersOnAll(Invariant):
-    """After each batch, whatever the process had before: its log, a snapshot, or a new store."""
+    """Checks after each batch, whether the process started from a log, a snapshot or a new
+    store."""
 
     number = "I47"
     title = "The auth revision, users, roles and tokens are equal at equal applied index."
@@ -30,7 +31,7 @@ class SameUsersOnAll(Invariant):
         super().__init__(world)
         self._canon = canon_of(world)
         self._seen: dict[str, tuple[object, State]] = {}
-        """What was compared last at a process; neither side is ever changed in place."""
+        """The last pair compared for each process. Both values are immutable."""
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
         self._canon.read(p, entries, results)
@@ -44,6 +45,6 @@ class SameUsersOnAll(Invariant):
         for name, mine, theirs in zip(State._fields, found, wanted, strict=True):
             if mine != theirs:
                 raise self.violated(
-                    f"{p.name} has after entry {entries[-1].index} as {name} {mine!r:.300}, by the "
-                    f"log it is {theirs!r:.300}"
+                    f"{p.name} has {name} {mine!r:.300} after entry {entries[-1].index}, expected "
+                    f"{theirs!r:.300}"
                 )

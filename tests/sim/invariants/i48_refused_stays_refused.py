@@ -1,7 +1,7 @@
-"""I48 (Redis-Raft): what was refused never takes effect; what is unknown does so at most once.
+"""I48 (Redis-Raft): a rejected request has no effect, and an indeterminate one has at most one.
 
-Written values carry client and serial, so a value says which request it came from. One that
-several requests carry says nothing, and is left out.
+Written values contain the client and a serial number, which identify the request. Values shared by
+several requests are ignored.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ __all__ = ("RefusedStaysRefused",)
 
 
 class RefusedStaysRefused(Invariant):
-    """Compares the history with what clients were told, whichever comes first."""
+    """Compares the history with client responses, in whichever order they arrive."""
 
     number = "I48"
     title = (
-        "A request answered refused never takes effect; one answered unknown takes effect at "
-        "most once."
+        "A rejected request never takes effect; one with an unknown outcome takes effect at most "
+        "once."
     )
     source = "Jepsen, Redis-Raft"
 
@@ -37,10 +37,10 @@ class RefusedStaysRefused(Invariant):
         super().__init__(world)
         self._canon = canon_of(world)
         self._owner: dict[bytes, tuple[int, int]] = {}
-        """Value → (client, time) of the request that carries it; (-1, -1) if there are several."""
+        """The (client, time) of the request that wrote each value, or (-1, -1) if several did."""
         self._refused: set[tuple[int, int]] = set()
         self._done: dict[tuple[int, int], int] = {}
-        """Request → the revision at which it took effect."""
+        """The revision at which each request took effect."""
 
     def invoked(self, op: Operation) -> None:
         mine = (op.client, op.call)
@@ -56,8 +56,8 @@ class RefusedStaysRefused(Invariant):
         self._refused.add(mine)
         if mine in self._done:
             raise self.violated(
-                f"client {op.client} was refused ({op.error}) what took effect at revision "
-                f"{self._done[mine]}: {op.request!r:.200}"
+                f"the request of client {op.client} was rejected ({op.error}), but took effect at "
+                f"revision {self._done[mine]}: {op.request!r:.200}"
             )
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
@@ -73,7 +73,7 @@ class RefusedStaysRefused(Invariant):
             return
         if owner in self._refused:
             raise self.violated(
-                f"the request of client {owner[0]} at {owner[1]} ns was refused, but took effect "
+                f"the request of client {owner[0]} at {owner[1]} ns was rejected, but took effect "
                 f"at revision {revision} ({value[:60]!r})"
             )
         first = self._done.setdefault(owner, revision)

@@ -1,4 +1,4 @@
-"""I50 (reliability): what is kept for a client is bounded while the client stalls."""
+"""I50 (reliability): the memory buffered for a stalled client is bounded."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
 __all__ = ("StalledClientsAreBounded",)
 
 _EVERY = 32
-"""Steps between two looks, each at whoever is stepping; a stream that has outgrown its bound
-stays so while nobody reads."""
+"""The sampling interval in steps. A stream over its limit stays there while the client is
+stalled."""
 
 
 class StalledClientsAreBounded(Invariant):
-    """Each watch stream: messages, bytes, watchers.
+    """Checks the messages, bytes and watchers of each watch stream.
 
-    A response is let in while there is room, so one response (its fragments, and its size) may
-    stand above the bound; answers without events are bounded by their number alone.
+    A response is admitted while any capacity remains, so the limits may be exceeded by one response
+    and its fragments. Responses without events are limited only by count.
     """
 
     number = "I50"
     title = "Memory of every per-client structure is bounded while the client stalls."
-    source = "reliability, beyond the forty"
+    source = "reliability"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -41,8 +41,8 @@ class StalledClientsAreBounded(Invariant):
         one_response = int(p.config.max_request_bytes) + 1024**2
         for messages, size_bytes, watchers in streams_of(p):
             if messages > limits.ANSWERS_QUEUED_MAX + limits.BUFFERED_RESPONSES_MAX:
-                raise self.violated(f"{p.name} keeps {messages} messages for one watch stream")
+                raise self.violated(f"{p.name} buffers {messages} messages for one watch stream")
             if size_bytes > limits.BUFFERED_BYTES_MAX + one_response:
-                raise self.violated(f"{p.name} keeps {size_bytes} bytes for one watch stream")
+                raise self.violated(f"{p.name} buffers {size_bytes} bytes for one watch stream")
             if watchers > limits.WATCHERS_PER_STREAM_MAX:
-                raise self.violated(f"{p.name} keeps {watchers} watchers of one stream")
+                raise self.violated(f"{p.name} has {watchers} watchers on one stream")

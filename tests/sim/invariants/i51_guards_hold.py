@@ -1,7 +1,8 @@
-"""I51 (Eureka's self-preservation, mended): a guard keeps its word, and minds its own business.
+"""I51 (Eureka's self-preservation): protected instances do not expire.
 
-While a service's guard says that it holds, nobody who was not DOWN before is found so, or removed;
-and only instances on leases that the registry gave are ever marked, found silent or removed.
+While self-preservation holds a service, no instance that was not already DOWN is marked DOWN or
+removed. Only instances with registry-granted leases are ever marked stale, marked DOWN or removed
+by expiry.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ _OF_THE_KEEPER = ("stale", "missed_heartbeat", "confirmed", "expired")
 
 
 class GuardsHold(Invariant):
-    """Looks at each change of an instance, with the note of its guard as it was before."""
+    """Checks each instance change against the preceding self-preservation state."""
 
     number = "I51"
     title = (
-        "While a mass-expiry guard says that it holds, what it holds is neither removed nor "
-        "DOWN; leases that are not the registry's are never guarded."
+        "While self-preservation is active, held instances are neither removed nor marked DOWN; "
+        "it never applies to leases that the registry did not grant."
     )
-    source = "Eureka's self-preservation, spring-cloud-netflix #2115 and kin"
+    source = "Eureka's self-preservation, spring-cloud-netflix #2115 and similar"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -54,14 +55,14 @@ class GuardsHold(Invariant):
             return
         if not before.owned:
             raise self.violated(
-                f"{step.name} stands on the lease {before.lease} of a client, and at revision "
-                f"{step.revision} the keeper wrote {step.why}"
+                f"{step.name} uses client lease {before.lease}, but the expiry manager wrote "
+                f"{step.why} at revision {step.revision}"
             )
-        # Who was DOWN before the guard engaged is none of its business.
+        # Self-preservation does not protect instances that were already DOWN.
         ends = not before.silent and (after is None or after.silent)
         state = self._book.guard_at(step.service, step.revision - 1)
         if ends and state == _HOLDS and self._book.guard_at(step.service, step.revision) == _HOLDS:
             raise self.violated(
-                f"the guard of {step.service} says that it holds, and at revision "
-                f"{step.revision} the keeper wrote of {step.name} {step.why}"
+                f"self-preservation is active for {step.service}, but at revision {step.revision} "
+                f"the expiry manager changed {step.name}: {step.why}"
             )

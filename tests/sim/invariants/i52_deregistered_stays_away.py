@@ -1,7 +1,7 @@
-"""I52 (nacos, Eureka: ghosts): who was removed comes back by a registration alone.
+"""I52 (ghost instances in Nacos and Eureka): only a registration recreates a removed instance.
 
-Each beginning of an instance has a request of its own to register it, which was on its way at
-that moment; heartbeats, reports, drains and checks never make an instance.
+Each creation of an instance requires a registration request in flight at that time. Heartbeats,
+status reports, drains and health checks never create one.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ __all__ = ("DeregisteredStaysAway",)
 
 
 class DeregisteredStaysAway(Invariant):
-    """Requests to register that may still have an effect, by instance."""
+    """Tracks the registration requests that may still take effect."""
 
     number = "I52"
     title = "A deregistered or expired instance does not come back without a new registration."
-    source = "ghost instances of Eureka's replication and of nacos"
+    source = "ghost instances in Eureka's replication and in Nacos"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._book = instances_of(world)
         self._seen = 0
         self._open: dict[str, int] = {}
-        """Instance → requests that nobody knows to be over."""
+        """The number of pending or indeterminate registrations per instance."""
 
     def registry_asked(self, call: Call) -> None:
         if call.kind == "register":
@@ -52,6 +52,6 @@ class DeregisteredStaysAway(Invariant):
             born = step.before is None and step.after is not None
             if born and step.by_registry and not self._open.get(step.name):
                 raise self.violated(
-                    f"{step.name} came to be at revision {step.revision} ({step.why}), and "
-                    "nobody was registering it"
+                    f"{step.name} was created at revision {step.revision} ({step.why}) without a "
+                    "pending registration"
                 )

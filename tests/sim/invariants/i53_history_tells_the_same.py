@@ -1,7 +1,7 @@
-"""I53 (the mission: who was UP, and why): history, watchers and the log tell one story.
+"""I53 (project requirements): the history API, watches and the log agree.
 
-What a change was called and why is the same for every watcher on every member, and in the
-history; and the history has all the changes since it begins, and no others.
+Each change has the same event type and reason for every watcher and in the history. The history
+contains exactly the changes since its oldest retained revision.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ __all__ = ("HistoryTellsTheSame",)
 
 
 class HistoryTellsTheSame(Invariant):
-    """The words for each change, as whoever heard of it first was told."""
+    """Records each change's description when it is first received, and compares later ones."""
 
     number = "I53"
-    title = "History tells the same as the sequence of watched events."
+    title = "The history matches the sequence of watched events."
     source = "audit trails that disagree with what clients saw"
 
     def __init__(self, world: World) -> None:
@@ -51,8 +51,8 @@ class HistoryTellsTheSame(Invariant):
         known = self._words.setdefault(place, words)
         if known != words:
             raise self.violated(
-                f"{event.name} at revision {event.revision}: {who} is told {words}, and somebody "
-                f"else was told {known}"
+                f"{event.name} at revision {event.revision}: {who} received {words}, but another "
+                f"client received {known}"
             )
 
     def _is_by_registry(self, place: tuple[int, str]) -> bool:
@@ -63,10 +63,10 @@ class HistoryTellsTheSame(Invariant):
 
     def registry_past(self, past: Past) -> None:
         for event in past.events:
-            self._same(event, "who asks for the history")
+            self._same(event, "the history client")
         if not (past.whole and self._book.whole):
             return
-        # What came after the question was answered may be in it, or not.
+        # Changes after the response's revision may or may not be included.
         told = {(each.revision, each.name) for each in past.events}
         there = {
             (step.revision, step.name)
@@ -75,12 +75,14 @@ class HistoryTellsTheSame(Invariant):
         }
         if missing := sorted(there - told):
             raise self.violated(
-                f"the history of {past.service} from {past.first} on (kept since {past.oldest}) "
-                f"does not have {missing[:3]}"
+                f"the history of {past.service} from {past.first} (retained since {past.oldest}) "
+                f"is missing {missing[:3]}"
             )
         known = {(step.revision, step.name) for step in self._book.steps}
         if invented := sorted(told - known):
-            raise self.violated(f"the history of {past.service} has {invented[:3]}")
+            raise self.violated(
+                f"the history of {past.service} has unexpected changes {invented[:3]}"
+            )
 
     @staticmethod
     def _covers(past: Past, step: Step) -> bool:

@@ -1,7 +1,8 @@
-"""I54 (linearizability): who asks to renew a lease that has ended is not told that it lives.
+"""I54 (linearizability): renewing an expired or revoked lease never succeeds.
 
-A leader renews without asking anybody for a moment after a quorum has confirmed it. If another
-could lead by then, a client that knows of the revocation would hear that the lease goes on.
+A leader renews leases locally for a short time after a quorum has confirmed its leadership. If
+another member could be elected within that time, a client could renew a lease that it knows to be
+revoked.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ __all__ = ("GoneLeasesAreNotRenewed",)
 
 
 class GoneLeasesAreNotRenewed(Invariant):
-    """When each lease was first seen to be gone, against when a renewal reached the leader."""
+    """Compares the time of each lease's removal with the arrival of its renewals at the leader."""
 
     number = "I54"
-    title = "A renewal that begins after its lease has ended does not succeed."
+    title = "A renewal that starts after its lease was revoked or expired does not succeed."
     source = "linearizability"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._applied = 0
-        """The newest index that any process has applied."""
+        """The highest index that any process has applied."""
         self._leases: frozenset[int] = frozenset()
         self._gone: dict[int, int] = {}
-        """Lease → true time at which the first process had applied its end."""
+        """The true time at which each lease's removal was first applied."""
         self._wrong = ""
 
     def started(self, p: Process) -> None:
@@ -77,8 +78,8 @@ class GoneLeasesAreNotRenewed(Invariant):
             gone = self._gone.get(lease_id)
             if ttl_s and gone is not None and gone < asked:
                 self._wrong = (
-                    f"{p.name} renewed the lease {lease_id:x} when it was asked at {asked} ns; "
-                    f"it had ended by {gone} ns"
+                    f"{p.name} renewed lease {lease_id:x} for a request received at {asked} ns, "
+                    f"but it was removed at {gone} ns"
                 )
 
     def stepped(self, p: Process) -> None:

@@ -1,8 +1,8 @@
-"""I55: what begins after its right was taken away never succeeds, whichever member is asked.
+"""I55: a request that starts after its permission was revoked fails on every member.
 
-A right is gone once the first process has applied the entry that took it: whatever is sent after
-that has to come later in the order of the log. What may lag, serializable reads and watches, shows
-nothing that is newer than the right to see it.
+A permission is revoked once any process has applied the revocation, because every later request
+must be ordered after it. Serializable reads and watches may lag, but never return data that is
+newer than the revocation.
 """
 
 from __future__ import annotations
@@ -28,12 +28,13 @@ __all__ = ("TakenRightsAreGone",)
 
 
 class TakenRightsAreGone(Invariant):
-    """Some state of the users, between what a use had to know and now, must have allowed it."""
+    """Checks that each access was allowed by some state between its earliest valid index and
+    now."""
 
     number = "I55"
     title = (
-        "A request that begins after its right was taken away does not succeed, and nobody sees a "
-        "value or an event that is newer than the right to see it."
+        "A request that starts after its permission was revoked fails, and no client sees a value "
+        "or event that is newer than the revocation."
     )
     source = "linearizability"
 
@@ -42,12 +43,12 @@ class TakenRightsAreGone(Invariant):
         self._canon = canon_of(world)
         self._times: list[int] = [0]
         self._indexes: list[int] = [0]
-        """The newest entry that anybody had applied, from each of these times on."""
+        """The highest index applied by any process as of each time in `_times`."""
         self._revisions: list[int] = []
         self._made_by: list[int] = []
-        """Revisions, and the entries that made them."""
+        """The index of the entry that created each revision in `_revisions`."""
         self.judged = 0
-        """Uses that were looked at while authentication was on."""
+        """The number of accesses checked while authentication was enabled."""
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
         canon = self._canon
@@ -68,7 +69,7 @@ class TakenRightsAreGone(Invariant):
             place = bisect_left(self._revisions, use.revision)
             first = self._made_by[place] if place < len(self._made_by) else last
         else:
-            # What was applied at the very instant of the request may have come after it.
+            # An entry applied at the same instant as the request may be ordered after it.
             first = self._indexes[bisect_right(self._times, use.began_ns - 1) - 1]
         who = self._asker(use.badge)
         self.judged += users.now.enabled
@@ -78,12 +79,12 @@ class TakenRightsAreGone(Invariant):
             if why is None:
                 return
         raise self.violated(
-            f"{use.badge} has got {'events' if use.watching else 'an answer'} for {use.needs}, "
-            f"which nobody would have allowed after entry {first}: {why}"
+            f"{use.badge} received {'events' if use.watching else 'a response'} for {use.needs}, "
+            f"which no state since entry {first} allows: {why}"
         )
 
     def _asker(self, badge: Badge) -> Asker:
-        """Who that is in the log."""
+        """Returns the principal that these credentials map to in the log."""
         if not badge.token:
             return Asker(Proof.CERTIFICATE, badge.user)
         index = index_of(badge.token)

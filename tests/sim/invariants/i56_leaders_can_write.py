@@ -1,4 +1,4 @@
-"""I56 (ours): a leader whose disk hangs leaves its office to others, once they go on without it."""
+"""I56: a leader with a hung disk transfers leadership once the others commit without it."""
 
 from __future__ import annotations
 
@@ -14,30 +14,31 @@ if TYPE_CHECKING:
 __all__ = ("LeadersCanWrite",)
 
 _ELECTIONS_MAX: Final = 20
-"""Election timeouts in which somebody of a few others must have taken over."""
+"""The number of election timeouts within which another member must take over."""
 _MS: Final = 1_000_000
 
 
 class _Stuck(NamedTuple):
-    """What a leader's disk had when it was first seen to be behind what others have committed."""
+    """A leader's state when its durable index first fell behind its commit index."""
 
     term: int
     stable: int
     beats: int
     at_ns: int
     halfway: int = 0
-    """What was committed after half of the time: others went on after that."""
+    """The commit index at half the deadline, used to confirm that the others still make
+    progress."""
 
 
 class LeadersCanWrite(Invariant):
-    """Counts heartbeats, not time: a leader that slept has not led."""
+    """Counts heartbeats instead of time, so that pauses of the leader are excluded."""
 
     number = "I56"
     title = (
-        "A leader that gets nothing onto its disk, while a majority of the others commits, hands "
-        "over within some election timeouts."
+        "A leader that cannot persist entries, while a majority of the others commits, transfers "
+        "leadership within a bounded number of election timeouts."
     )
-    source = "ours: a disk may hang and never say so"
+    source = "this project: a disk may hang without reporting an error"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -54,7 +55,7 @@ class LeadersCanWrite(Invariant):
         known = self._stuck.get(p.name)
         if known is None or known[:2] != (raft.term, raft.stable_index):
             self._stuck[p.name] = _Stuck(raft.term, raft.stable_index, 0, now)
-        elif now - known.at_ns > p.config.heartbeat_ms * _MS // 2:  # others go with reads
+        elif now - known.at_ns > p.config.heartbeat_ms * _MS // 2:  # skip heartbeats sent for reads
             self._beat(p, known._replace(beats=known.beats + 1, at_ns=now))
 
     def _beat(self, p: Process, stuck: _Stuck) -> None:
@@ -65,6 +66,7 @@ class LeadersCanWrite(Invariant):
         self._stuck[p.name] = stuck
         if stuck.beats > most and commit > stuck.halfway:
             raise self.violated(
-                f"{p.name} leads on in term {stuck.term}: its disk has entry {stuck.stable} and no "
-                f"more since {stuck.beats} heartbeats, and the others have committed {commit}"
+                f"{p.name} is still leader of term {stuck.term}: its disk has been at entry "
+                f"{stuck.stable} for {stuck.beats} heartbeats, while the others have committed "
+                f"{commit}"
             )

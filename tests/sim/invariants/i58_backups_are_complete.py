@@ -1,4 +1,4 @@
-"""I58 (ours): a backup contains every write that was acknowledged before it was requested."""
+"""I58: a backup contains every write that was acknowledged before it was requested."""
 
 from __future__ import annotations
 
@@ -52,4 +52,4 @@ class BackupsAreComplete(Invariant):
         if (backup.revision, backup.pairs) != (revision, self._canon.state_at(revision)):
             raise self.violated(f"{what} differs from the history at revision {revision}")
         if self._canon.leases_at(backup.index) not in (None, backup.leases):
-            raise self.violated(f"{what} has other leases than the history at that entry")
+            raise self.violated(f"{what} has different leases than the history at that entry")
