@@ -1,4 +1,4 @@
-"""AuthorizationPolicies with CUSTOM, at a real Envoy: somebody else decides about requests."""
+"""Tests of external authorization (AuthorizationPolicy action CUSTOM) with a real Envoy."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def denies(path: str) -> str:
 
 
 class Judge:
-    """Lets `alice` in, by HTTP and by gRPC, and keeps what it is asked."""
+    """An HTTP and gRPC authorization server that allows `alice` and records each check request."""
 
     def __init__(self) -> None:
         from envoy.service.auth.v3 import external_auth_pb2_grpc
@@ -93,12 +93,12 @@ class Judge:
                 user = judge.hear(self.path, {k.lower(): v for k, v in self.headers.items()})
                 self.send_response(200 if user == "alice" else 418)
                 self.send_header("x-role", "customer")
-                self.send_header("x-why", f"who is {user}?")
+                self.send_header("x-why", f"unknown user {user}")
                 self.send_header("content-length", "0")
                 self.end_headers()
 
             def log_message(self, *_: Any) -> None:
-                """Says nothing."""
+                """Suppresses request logging."""
 
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self._http.serve_forever).start()
@@ -133,7 +133,7 @@ class Judge:
 
 
 class Program:
-    """Answers every request with the headers that it gets."""
+    """An HTTP backend that returns the request's `x-role` header as the response body."""
 
     def __init__(self) -> None:
         class Handler(BaseHTTPRequestHandler):
@@ -147,7 +147,7 @@ class Program:
                 self.wfile.write(body)
 
             def log_message(self, *_: Any) -> None:
-                """Says nothing."""
+                """Suppresses request logging."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
@@ -160,7 +160,7 @@ class Program:
 
 
 class Place:
-    """An Envoy before a program, and one connection to it that stays open."""
+    """An Envoy in front of a backend, with one persistent client connection."""
 
     def __init__(self, folder: Path, judge: Judge, program: Program, *, is_gateway: bool) -> None:
         ports = {"http": judge.port, "grpc": judge.grpc_port}
@@ -232,25 +232,25 @@ def place(
     found.stop()
 
 
-def test_an_authorizer_is_asked_by_http(place: Place, judge: Judge) -> None:
+def test_http_authorizer(place: Place, judge: Judge) -> None:
     place.apply(asks("by-http"))
     judge.paths.clear()
     assert place.status("/") == 200
     assert judge.paths == []
     status, _, headers = place.ask("/secret", "bob")
-    assert (status, headers["x-why"], headers["x-role"]) == (418, "who is bob?", None)
+    assert (status, headers["x-why"], headers["x-role"]) == (418, "unknown user bob", None)
     assert place.ask("/secret", "alice")[:2] == (200, "customer")
     assert judge.paths == ["/check/secret"] * 2
     assert judge.headers[-1]["x-from"] == "mesh"
 
 
-def test_an_authorizer_is_asked_by_grpc(place: Place) -> None:
+def test_grpc_authorizer(place: Place) -> None:
     place.apply(asks("by-grpc"))
     assert place.status("/secret") == 402
     assert place.ask("/secret", "alice")[:2] == (200, "customer")
 
 
-def test_changes_count_for_the_next_request(place: Place) -> None:
+def test_policy_change_applies_to_next_request(place: Place) -> None:
     place.apply()
     assert place.status("/secret") == 200
     place.apply(asks("by-http"))
@@ -260,7 +260,7 @@ def test_changes_count_for_the_next_request(place: Place) -> None:
     assert place.status("/other") == 418
 
 
-def test_it_is_asked_first_and_cannot_allow_what_is_denied(place: Place, judge: Judge) -> None:
+def test_authorizer_runs_first_and_cannot_override_deny_policy(place: Place, judge: Judge) -> None:
     place.apply(asks("by-http"), denies("/secret/door"))
     judge.paths.clear()
     assert place.status("/secret/door", "alice") == 403
@@ -268,7 +268,7 @@ def test_it_is_asked_first_and_cannot_allow_what_is_denied(place: Place, judge: 
     assert place.status("/secret/door", "bob") == 418
 
 
-def test_several_authorizers_must_all_agree(place: Place) -> None:
+def test_all_matching_authorizers_must_allow(place: Place) -> None:
     place.apply(asks("by-http", "/*"), asks("by-grpc", "/secret*"))
     assert place.status("/", "bob") == 418
     assert place.status("/secret", "alice") == 200
@@ -285,7 +285,7 @@ def test_the_second_authorizer_is_called_after_the_first_allows(place: Place, ju
     assert place.status("/secret", "bob") == 418
 
 
-def test_who_does_not_answer(place: Place) -> None:
+def test_unreachable_or_undefined_authorizer(place: Place) -> None:
     place.apply(asks("absent"))
     assert place.ask("/secret", "alice")[:2] == (503, "")
     assert place.status("/") == 200
@@ -317,10 +317,10 @@ spec: {action: CUSTOM, provider: {name: PROVIDER}, rules: [{}]}
 """
 
 
-def test_an_authorizer_with_a_sidecar_is_called_by_mutual_tls(
+def test_authorizer_with_sidecar_is_called_over_mutual_tls(
     judge: Judge, program: Program, tmp_path: Path
 ) -> None:
-    """It is about everybody, so that the authorizer would be asked about being asked."""
+    """The policy is mesh-wide, so it must not be applied to the check requests themselves."""
     authority = Authority(tmp_path / "identities")
     http, tcp, before_judge = free_ports(3)
     at = {"listen": f"127.0.0.1:{before_judge}", "to": f"127.0.0.1:{judge.grpc_port}"}
@@ -365,12 +365,12 @@ def test_an_authorizer_with_a_sidecar_is_called_by_mutual_tls(
         assert status(tcp) == 200
         judge.takes_connections = False
         assert status(tcp) == 0
-        # A provider that lets the connection pass does not replace the next one.
+        # The next provider is still checked after one allows the connection.
         discovery.publish(translation("by-grpc", asks("absent-and-open")))
         assert status(tcp) == 0
         judge.takes_connections = True
         assert status(tcp) == 200
-        # By HTTP, nobody can be asked about a connection.
+        # An HTTP provider cannot authorize TCP connections.
         discovery.publish(translation("by-http"))
         assert status(tcp) == 0
         assert discovery.refused == []

@@ -1,4 +1,4 @@
-"""With a busy key a gateway does not wait for an answer about each call; all of them count."""
+"""Tests that a gateway admits requests with a hot API key without blocking, and counts them all."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 
 class Caller:
-    """Calls on one connection, so that one thread of Envoy has them all."""
+    """A client with a single connection, so that one Envoy worker thread handles all its
+    requests."""
 
     def __init__(self, port: int, key: str, service: str = "payment") -> None:
         self.connection = HTTPConnection("127.0.0.1", port, timeout=10)
@@ -51,7 +52,7 @@ class Caller:
 
 
 def passes_unasked(caller: Caller, member: Server) -> bool:
-    """Whether a call of a busy key passes while the member stands still."""
+    """Returns whether a request with a hot key succeeds while the member process is suspended."""
     assert {caller.call() for _ in range(100)} == {200}
     assert member.process is not None
     os.kill(member.process.pid, signal.SIGSTOP)
@@ -65,7 +66,8 @@ def passes_unasked(caller: Caller, member: Server) -> bool:
 
 
 def numbers_beside_slow_calls(caller: Caller, others: Sequence[Caller]) -> list[int]:
-    """What a caller reads while calls that came before its own are still under way."""
+    """Returns the remaining quotas that `caller` sees while earlier, slower requests are in
+    flight."""
     ended = threading.Event()
 
     def go_on(other: Caller) -> None:
@@ -82,7 +84,7 @@ def numbers_beside_slow_calls(caller: Caller, others: Sequence[Caller]) -> list[
 
 
 @pytest.mark.nightly
-def test_a_busy_key(tmp_path: Path) -> None:
+def test_hot_key_is_admitted_locally_and_counted(tmp_path: Path) -> None:
     envoy()
     payment, order, (port,) = Program("payment"), Program("order"), free_ports(1)
     order.wait_s = 0.05
@@ -98,7 +100,7 @@ def test_a_busy_key(tmp_path: Path) -> None:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
             caller = Caller(port, key)
             for pause_s in [0.0, 0.015] * 10:
-                # Once the key is busy, and once it is not.
+                # Test the key both when it is hot and when it is not.
                 end = time.monotonic() + 0.11
                 while time.monotonic() < end:
                     assert caller.call() == 200
@@ -106,11 +108,13 @@ def test_a_busy_key(tmp_path: Path) -> None:
             calls = len(caller.left)
             assert caller.left == list(range(99_999, 99_999 - calls, -1))
             until(
-                lambda: client.call(gateway.usage()).usage[0].passed == calls, "all to be counted"
+                lambda: client.call(gateway.usage()).usage[0].passed == calls,
+                "all requests are counted",
             )
-            # Now and then a call is asked about, and on a busy machine the key is less busy.
+            # Some requests still wait for a check, and a loaded host lowers the request rate.
             until(
-                lambda: passes_unasked(caller, cluster.servers[0]), "a call that nobody asks about"
+                lambda: passes_unasked(caller, cluster.servers[0]),
+                "a request skips the blocking check",
             )
 
             used_up = len(caller.left) + 500
@@ -124,7 +128,7 @@ def test_a_busy_key(tmp_path: Path) -> None:
             left = numbers_beside_slow_calls(caller, slow)
             assert left == sorted(set(left), reverse=True)
 
-            # Without limits here callers read those of the service.
+            # If the plan has no limits, clients see the backend's own rate limit headers.
             client.call(gateway.set_plan("gold"))
             payment.headers = {
                 "ratelimit-policy": "9;w=60",
@@ -148,8 +152,9 @@ def test_a_busy_key(tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(300)
-def test_a_quota_holds_over_three_gateways(tmp_path: Path) -> None:
-    """Each takes more than a third of the calls of a minute, and the key is busy at all of them."""
+def test_quota_is_enforced_across_three_gateways(tmp_path: Path) -> None:
+    """The key is hot at each gateway, and each receives more than a third of the per-minute
+    quota."""
     envoy()
     payment, ports = Program("payment"), free_ports(3)
     with (

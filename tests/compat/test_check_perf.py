@@ -1,4 +1,4 @@
-"""etcdctl check perf runs against us and passes its small load (a minute; slow)."""
+"""Tests that `etcdctl check perf` passes with the small load. Takes about a minute."""
 
 from __future__ import annotations
 

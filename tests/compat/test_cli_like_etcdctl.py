@@ -1,8 +1,8 @@
-"""Our client commands and Debian's etcdctl, each with a fresh etcd: equal scripts, equal output.
+"""Compares the output of the kvstore CLI with that of Debian's etcdctl, each against a fresh etcd.
 
-The scripts are those that drive etcdctl against our server, and more in cli_scripts/. What etcdctl
-prints is recorded, as `test_etcdctl` says. Where we print something else than etcdctl 3.4,
-DIFFERENCES says so with a reason; an entry that is not needed fails as well.
+Runs the scripts in scripts/ and cli_scripts/. The etcdctl output is recorded, as described in
+`test_etcdctl`. Each deviation from etcdctl 3.4 needs an entry with a reason in DIFFERENCES, and an
+unused entry also fails the test.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NO_PASSWORD = "auth: authentication failed, password was given for no password u
 DIFFERENCES: list[tuple[Difference, str]] = [
     (
         Difference("concurrency", ("[exit 1]",), ("[exit 7]",)),
-        "since 3.5 the exit code of `lock` is that of the command it ran",
+        "since 3.5, `lock` exits with the exit code of its command",
     ),
     (
         Difference(
@@ -37,7 +37,7 @@ DIFFERENCES: list[tuple[Difference, str]] = [
             (TOO_LARGE,),
             ("Error: grpc: received message larger than max (3000014 vs. 2097152)",),
         ),
-        "our client leaves the limit to the server",
+        "the kvstore client lets the server enforce the size limit",
     ),
     (
         Difference(
@@ -45,7 +45,7 @@ DIFFERENCES: list[tuple[Difference, str]] = [
             ("Error: unknown shorthand flag: '5' in -5", "[exit 1]"),
             ("Error: No such option '-5'.", "[exit 128]"),
         ),
-        "a line of usage instead of all options; wrong arguments end with 128 always",
+        "prints one usage line instead of all options; usage errors always exit with 128",
     ),
     (
         Difference(
@@ -69,7 +69,7 @@ DIFFERENCES: list[tuple[Difference, str]] = [
             (f"Error: rpc error: code = Unknown desc = {NO_PASSWORD}",),
             (f"Error: {NO_PASSWORD}",),
         ),
-        "what the server says, without Go's words around it",
+        "prints the server's message without the Go gRPC prefix",
     ),
     (
         Difference(
@@ -77,20 +77,20 @@ DIFFERENCES: list[tuple[Difference, str]] = [
             ("etcdctl version: 3.4.23", "API version: 3.4"),
             ("kvstore version: 0.2.0", "API version: 3.6"),
         ),
-        "another program, another version",
+        "different binary and version",
     ),
 ]
 
 
 def without_usage(lines: list[str]) -> list[str]:
-    """Drops both programs' texts of usage and what moves with the clock."""
+    """Removes usage text and timing-dependent values from the output of either CLI."""
     text = "\n".join(lines)
     text = re.sub(r"^NAME:\n.*?\n\n\n(?=Error:)", "", text, flags=re.S | re.M)
     text = re.sub(r"^(Error: [^\n]*)\n\1$", r"\1", text, flags=re.M)
     text = re.sub(r"^Usage: [^\n]*\nTry [^\n]*\n\n", "", text, flags=re.M)
-    # etcdctl says so since 3.5.
+    # etcdctl has printed this wording since 3.5.
     text = text.replace(" added as learner to ", " added to ")
-    # etcd lists them in no order.
+    # etcd lists attached keys in arbitrary order.
     text = re.sub(
         r"attached keys\(\[([^]]*)", lambda m: f"attached keys([{sorted(m[1].split())}", text
     )
@@ -98,7 +98,8 @@ def without_usage(lines: list[str]) -> list[str]:
     return text.split("\n")
 
 
-EACH_NIGHT = ("maintenance", "limits", "forms", "users")  # tests/golden has our own forms every day
+# tests/golden covers these in the quick suite
+EACH_NIGHT = ("maintenance", "limits", "forms", "users")
 CASES = [
     pytest.param(path, marks=pytest.mark.nightly if path.stem in EACH_NIGHT else ())
     for path in ALL_SCRIPTS
@@ -106,7 +107,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("script", CASES, ids=lambda p: p.stem)
-def test_same_script_prints_the_same(script: Path, tmp_path: Path) -> None:
+def test_output_matches_etcdctl(script: Path, tmp_path: Path) -> None:
     ours_path = tmp_path / "kvstore"
     ours_path.write_text(f'#!/bin/sh\nexec {preloaded.shell_command()} "$@"\n')
     ours_path.chmod(0o755)
@@ -114,5 +115,5 @@ def test_same_script_prints_the_same(script: Path, tmp_path: Path) -> None:
     ours = without_usage(run_script(script, (require("etcd"),), tmp_path, str(ours_path)))
     explained = [entry for entry, _ in DIFFERENCES if entry.script == script.stem]
     left, unused = unexplained(theirs, ours, explained)
-    assert not left, "different without a reason:\n" + "\n".join(left)
-    assert not unused, f"explained but no longer different: {unused}"
+    assert not left, "unexplained differences:\n" + "\n".join(left)
+    assert not unused, f"obsolete entries in DIFFERENCES: {unused}"

@@ -1,4 +1,4 @@
-"""etcd clients in other languages work on three members, whose leader is killed meanwhile."""
+"""Tests etcd clients in other languages against a three-member cluster with a leader failover."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def go(directory: Path) -> list[str]:
 
 
 def valkeyrie(directory: Path) -> list[str]:
-    """The library by which Traefik reads its settings."""
+    """Builds a client of valkeyrie, the library that Traefik uses to read its configuration."""
     return [build_go("valkeyrie", directory)]
 
 
@@ -43,7 +43,7 @@ def java(directory: Path) -> list[str]:
 
 def rust(directory: Path) -> list[str]:
     place = sources("rust", directory)
-    protoc = directory / "protoc"  # ours: the client generates its messages when it is built
+    protoc = directory / "protoc"  # the client's build runs protoc; use the one in grpc_tools
     protoc.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m grpc_tools.protoc "$@"\n')
     protoc.chmod(0o755)
     build(place, "cargo", "build", "-q", "--target-dir", "target", PROTOC=str(protoc))

@@ -1,4 +1,4 @@
-"""CUSTOM policies on TCP ports, in a real Envoy: a client reads nothing before the check."""
+"""Tests that CUSTOM policies on TCP ports send a client no data before the authorization check."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Proxy:
                 for name, port in listening.items()
             }
             node = {"inbound": inbound}
-        if kind == "mutual-tls":  # the sidecar calls itself
+        if kind == "mutual-tls":  # the sidecar connects to itself
             instances.append(Instance("shop", kind, "1", HERE, listening, metadata=IN_MESH))
             self.ports = dict(zip(NAMES, numbers[1::2], strict=True))
             node["identity"] = str(identity(directory, kind))
@@ -117,7 +117,7 @@ def receive(connection: socket.socket) -> bytes:
 def test_a_client_reads_only_after_the_provider_allows_it(proxy: Proxy, is_allowed: bool) -> None:
     proxy.provider.takes_connections = is_allowed
     with proxy.connect("tcp-feed") as client:
-        # Meanwhile, a proxy that did not wait would forward the first connection as well.
+        # A proxy that did not wait for the check would forward the first connection meanwhile.
         for _ in range(3):
             with proxy.connect("tcp-exempt") as other:
                 assert receive(other) == DATA

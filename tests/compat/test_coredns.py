@@ -1,4 +1,4 @@
-"""CoreDNS answers from three members by its etcd plugin, while their leader is killed."""
+"""Tests the CoreDNS etcd plugin against a three-member cluster with a leader failover."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ shop.test:{port} {{
 
 @contextmanager
 def coredns(cluster: Cluster, directory: Path) -> Iterator[int]:
-    """Its port. The program is the one on PATH, or is built by Go."""
+    """Runs CoreDNS and yields its port. Builds the binary with Go if it is not on PATH."""
     program = shutil.which("coredns") or build_go("coredns", directory)
     (port,) = free_ports(1)
     endpoints = " ".join(f"http://{server.endpoint}" for server in cluster.servers)
@@ -51,7 +51,7 @@ def coredns(cluster: Cluster, directory: Path) -> Iterator[int]:
 
 
 def answers(port: int, name: str, kind: str) -> set[str]:
-    """The records of an answer, without name and lifetime; nothing if there is none."""
+    """Returns the data of the records in the answer section, or an empty set if the query fails."""
     question = dns.message.make_query(name, kind)
     try:
         answer = dns.query.udp(question, "127.0.0.1", port=port, timeout=5)
@@ -76,11 +76,11 @@ def test_coredns(tmp_path: Path) -> None:
         put("a", "10.0.0.1")
         lease = client.lease(60)
         put("b", "10.0.0.2", lease.id)
-        until(lambda: addresses() == {"10.0.0.1", "10.0.0.2"}, "both have a name")
+        until(lambda: addresses() == {"10.0.0.1", "10.0.0.2"}, "both records resolve")
         assert answers(port, "a.web.shop.test", "SRV") == {"10 100 8080 a.web.shop.test."}
 
         kill_the_leader(cluster)
         put("c", "10.0.0.3")
-        until(lambda: addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}, "there are three")
+        until(lambda: addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}, "three records resolve")
         lease.revoke()
-        until(lambda: addresses() == {"10.0.0.1", "10.0.0.3"}, "the leased one is gone")
+        until(lambda: addresses() == {"10.0.0.1", "10.0.0.3"}, "the leased record is removed")

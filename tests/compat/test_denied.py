@@ -1,4 +1,4 @@
-"""Callers who are denied while their connections are open, beside others who may go on."""
+"""Tests that a new policy closes the open connections of denied clients and no others."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ UPGRADE = (
 
 
 class Caller:
-    """Has open connections to `payment`: one for requests, a WebSocket, and one by TCP."""
+    """A client with three open connections to `payment`: HTTP, WebSocket and TCP."""
 
     def __init__(self, ip: str, port: int, tcp: int) -> None:
         self.requests = HTTPConnection(ip, port, timeout=30)
@@ -87,13 +87,13 @@ class Caller:
 
     @classmethod
     def behind_sidecar(cls, place: Path) -> Caller:
-        """Calls as a service does, at the addresses that its program has written down."""
+        """Connects through a service's sidecar, using the addresses that it wrote to a file."""
         address, _, tcp = place.read_text().partition(" ")
         ip, _, port = address.partition(":")
         return cls(ip, int(port), int(tcp))
 
     def status(self) -> int:
-        """Asks on the connection that is open."""
+        """Sends a request on the open HTTP connection and returns the status."""
         self.requests.request("GET", "/")
         answer = self.requests.getresponse()
         answer.read()
@@ -101,14 +101,14 @@ class Caller:
         return answer.status
 
     def talks(self) -> None:
-        """Fails if one of the others has ended."""
+        """Asserts that the WebSocket and TCP connections still echo data."""
         for each in (self.web, self.stream):
             each.sendall(b"ping")
             assert each.recv(100) == b"ping"
 
 
 def has_ended(connection: socket.socket) -> bool:
-    """Waits for the end of a connection at which nobody says anything."""
+    """Waits for an idle connection to close, and returns whether it did."""
     try:
         return connection.recv(100) == b""
     except ConnectionResetError:
@@ -121,7 +121,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield found
 
 
-def test_who_is_denied_ends_and_nobody_else(cluster: Cluster, tmp_path: Path) -> None:
+def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_path: Path) -> None:
     http, tcp, *others = map(str, free_ports(4))
     agents = [
         Agent(
@@ -144,13 +144,13 @@ def test_who_is_denied_ends_and_nobody_else(cluster: Cluster, tmp_path: Path) ->
             (payment,) = client.registry.get_instances("payment")
             stranger = Caller(payment.address, *payment.ports.values())
             client.call(mesh.apply({"deny.yaml": DENY}))
-        until(lambda: order.status() == 403, "the next request is refused")
-        until(lambda: stranger.status() == 403, "so is one without a certificate")
+        until(lambda: order.status() == 403, "the next request is denied")
+        until(lambda: stranger.status() == 403, "a request without a certificate is denied")
         for denied in (order, stranger):
             assert has_ended(denied.web)
             assert has_ended(denied.stream)
         assert cart.status() == 200
-        # A container may forbid the agent to end single connections. Then all of them end.
+        # In a container the agent may be unable to reset single connections, so it closes all.
         if "cannot reset them individually" not in agents[0].log():
             cart.talks()
     finally:

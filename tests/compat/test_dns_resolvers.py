@@ -1,4 +1,4 @@
-"""Other people's resolvers ask our DNS: dig, glibc (getent, and Python through it), dnspython."""
+"""Tests the DNS server with third-party resolvers: dig, glibc (getent and Python) and dnspython."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.servers import free_ports, make_cluster
 pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(120)]
 
 HOST = "127.0.0.153"
-"""An address of the loopback network that nobody else uses for DNS."""
+"""A loopback address that no other DNS server is expected to use."""
 NAME = "payment.default.svc.kv.local"
 MANY = 500
 
@@ -57,7 +57,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 
 def can_have_53() -> bool:
-    """Whether we may listen at port 53, and give a process a resolv.conf of its own."""
+    """Returns whether the tests can bind port 53 and give a process a private resolv.conf."""
     if shutil.which("unshare") is None:
         return False
     tried = subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False)
@@ -68,7 +68,7 @@ def can_have_53() -> bool:
 
 
 def dig(served: Served, *words: str) -> list[str]:
-    """The lines that dig prints."""
+    """Runs dig and returns its output lines."""
     if shutil.which("dig") is None:
         pytest.skip("dig is not installed (Debian's bind9-dnsutils)")
     done = subprocess.run(
@@ -122,7 +122,7 @@ def test_dig_reads_status_and_flags(
     assert any(line.startswith(f";; flags: {flags};") for line in lines), lines
 
 
-def test_dig_gets_500_instances_over_tcp_after_the_hint(served: Served) -> None:
+def test_dig_retries_truncated_response_over_tcp(served: Served) -> None:
     for kind in ("A", "SRV"):
         lines = dig(served, "big.default.svc.kv.local", kind)
         assert lines[0] == ";; Truncated, retrying in TCP mode."
@@ -133,11 +133,11 @@ def test_dig_gets_500_instances_over_tcp_after_the_hint(served: Served) -> None:
     assert 450 < int(size.split()[-1]) <= 512
 
 
-def test_dig_refuses_to_be_given_the_zone(served: Served) -> None:
+def test_zone_transfer_is_rejected(served: Served) -> None:
     assert "; Transfer failed." in dig(served, "AXFR", "kv.local")
 
 
-def test_a_stub_resolver_of_dnspython(served: Served) -> None:
+def test_dnspython_stub_resolver(served: Served) -> None:
     resolver = dns.resolver.Resolver(configure=False)
     resolver.nameservers, resolver.port = ["127.0.0.1"], served.port
     assert {each.address for each in resolver.resolve(NAME)} == {"10.0.1.6", "10.0.1.7"}
@@ -151,11 +151,11 @@ def test_a_stub_resolver_of_dnspython(served: Served) -> None:
         resolver.resolve(NAME, "AAAA")
 
 
-# ---- glibc: a process with a resolv.conf of its own ---------------------------------------------
+# ---- glibc, with a private resolv.conf ----------------------------------------------------------
 
 
 def with_resolver(served: Served, *argv: str, search: str = "default.svc.kv.local") -> str:
-    """What a program prints for which our server is the only one."""
+    """Runs a command with kvstore as its only name server and returns the output."""
     if not served.on_53:
         pytest.skip("port 53 and a mount namespace need root")
     conf = served.directory / "resolv.conf"
@@ -178,7 +178,7 @@ def addresses_of(text: str) -> list[str]:
     return sorted({line.split()[0] for line in text.splitlines()})
 
 
-def test_glibc_finds_addresses(served: Served) -> None:
+def test_glibc_resolves_addresses(served: Served) -> None:
     wanted = ["10.0.1.6", "10.0.1.7"]
     assert addresses_of(with_resolver(served, "getent", "ahostsv4", NAME)) == wanted
     assert addresses_of(with_resolver(served, "getent", "ahosts", f"{NAME}.")) == wanted
@@ -192,7 +192,7 @@ def test_glibc_finds_addresses(served: Served) -> None:
     ]
 
 
-def test_glibc_goes_on_to_tcp(served: Served) -> None:
+def test_glibc_falls_back_to_tcp(served: Served) -> None:
     found = with_resolver(served, "getent", "ahostsv4", "big.default.svc.kv.local")
     assert len(addresses_of(found)) == MANY
 
@@ -208,7 +208,7 @@ print(json.dumps([find(name) for name in sys.argv[1:]] + [socket.gethostbyaddr("
 """
 
 
-def test_pythons_getaddrinfo(served: Served) -> None:
+def test_python_getaddrinfo(served: Served) -> None:
     import socket
 
     names = (NAME, "payment", "six", "nobody", "payment.service.consul")

@@ -1,4 +1,4 @@
-"""`kvstore agent containers`, and sidecars as containers, with a real Docker engine."""
+"""Tests of `kvstore agent containers` and sidecar containers with a real Docker engine."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def works(*words: str) -> bool:
 
 @pytest.fixture(scope="module", autouse=True)
 def engine() -> None:
-    """Skips where no engine runs: the command alone is no engine."""
+    """Skips the tests unless a Docker engine is running. The CLI alone is not enough."""
     if not (shutil.which("docker") and works("info")):
-        pytest.skip("no Docker engine runs here")
+        pytest.skip("no Docker engine is running")
 
 
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[Client]:
-    """Of a cluster with an agent for containers."""
+    """Yields a client of a cluster that has a container agent."""
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
         agent = ContainersAgent(tmp_path, cluster.endpoints, "--address=127.0.0.1")
         try:
@@ -63,7 +63,7 @@ def client(tmp_path: Path) -> Iterator[Client]:
 
 @pytest.fixture
 def container() -> Iterator[str]:
-    """Runs until the test ends it; its health check passes as soon as the program answers."""
+    """Yields the ID of a running container whose health check passes once its server responds."""
     check = "python3 -c 'import urllib.request as u; u.urlopen(\"http://127.0.0.1:8000\")'"
     options = ["--stop-signal=USR1", "--health-interval=1s", f"--health-cmd={check}", "-p", "8000"]
     labels = ["--label=kvstore.service=web", "--label=kvstore.check.http=/"]
@@ -72,40 +72,40 @@ def container() -> Iterator[str]:
     docker("rm", "-f", id_)
 
 
-def test_a_container_from_start_to_end(client: Client, container: str) -> None:
+def test_container_lifecycle(client: Client, container: str) -> None:
     def found() -> list[Instance]:
         return list(client.registry.get_instances("web", selection=ALL))
 
     def ends() -> list[str]:
-        """Why it got no requests any more, the oldest first."""
+        """Returns the reasons for each drain and deregistration, oldest first."""
         told = [each.event for each in client.registry.history("web").events]
         return [each.reason.text for each in told if each.event in ("drained", "deregistered")]
 
     def is_up() -> bool:
         return [each.status for each in found()] == [Status.UP]
 
-    until(is_up, "it is up")
+    until(is_up, "the instance is UP")
     (one,) = found()
     with urllib.request.urlopen(one.url(), timeout=5) as answer:
         assert answer.status == 200
     signalled = "container received its stop signal SIGUSR1"
     docker("restart", container)
-    until(lambda: is_up() and len(ends()) == 2, "it is up again")
+    until(lambda: is_up() and len(ends()) == 2, "the instance is UP again")
     assert ends()[0] == signalled
     assert found()[0].id == one.id
     docker("stop", container)
-    until(lambda: not found(), "it is gone")
+    until(lambda: not found(), "the instance is deregistered")
     name = one.metadata["container"]
     assert ends()[2:] == [signalled, f"container {name} exited with code 3"]
 
 
 @pytest.fixture
 def sidecars() -> Iterator[None]:
-    """The containers of examples/sidecars.yml, started as its comment says."""
+    """Starts the containers of examples/sidecars.yml as its header comment describes."""
     if not works("compose", "version"):
-        pytest.skip("docker has no compose here")
+        pytest.skip("docker compose is not installed")
     if not (works("image", "inspect", "nginx:alpine") or works("pull", "nginx:alpine")):
-        pytest.skip("there is no image nginx:alpine here")
+        pytest.skip("the nginx:alpine image is not available")
     docker("compose", "--file", str(ROOT / "docker-compose.yml"), "build", timeout_s=1500)
     try:
         docker(*SIDECARS, "up", "--build", "--wait", timeout_s=600)
@@ -120,12 +120,12 @@ def test_unmodified_images_call_each_other_by_name(sidecars: None) -> None:
         command = ["docker", *SIDECARS, "exec", "-T", "shop", "wget", "-qO-", "http://payment/"]
         return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
 
-    assert "nginx" in call(), "the first call arrives"
+    assert "nginx" in call(), "the first request must succeed"
     for restarted in ("registry", "payment", "payment-sidecar"):
         docker(*SIDECARS, "restart", restarted)
-        until(lambda: "nginx" in call(), f"calls arrive after a restart of {restarted}")
+        until(lambda: "nginx" in call(), f"requests succeed after restarting {restarted}")
     containers = docker(*SIDECARS, "ps", "--all", "--quiet").split()
     kinds = docker("inspect", "--format={{range .Mounts}}{{.Type}} {{end}}", *containers)
-    assert "volume" not in kinds, "nothing is left when they are gone"
+    assert "volume" not in kinds, "the containers must not leave volumes behind"
     log = docker(*SIDECARS, "logs", "shop-sidecar")
     assert "default/shop is spiffe://cluster.local/ns/default/sa/shop" in log

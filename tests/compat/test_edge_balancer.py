@@ -1,4 +1,4 @@
-"""A real Envoy as a gateway behind a load balancer, which says who calls, and how."""
+"""Tests of a real Envoy gateway behind a load balancer that forwards client address and scheme."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def program() -> Iterator[Program]:
     found.stop()
 
 
-def test_only_trusted_proxies_say_who_calls(tmp_path: Path, program: Program) -> None:
+def test_forwarded_headers_are_accepted_only_from_trusted_proxies(
+    tmp_path: Path, program: Program
+) -> None:
     ports = {"payment": program.server_port}
     for hops in (0, 1):
         (tmp_path / str(hops)).mkdir()
@@ -55,14 +57,14 @@ def test_only_trusted_proxies_say_who_calls(tmp_path: Path, program: Program) ->
             headers = gateway.ask("payment", **SAID).told["headers"]
             assert headers["x-forwarded-proto"] == ("https" if hops else "http")
             assert headers["x-envoy-external-address"] == (CLIENT if hops else "127.0.0.1")
-            # Who has come by HTTPS is not sent there again.
+            # A request that already used HTTPS is not redirected.
             assert gateway.ask("shop.example.com", **SAID).status == (200 if hops else 301)
             assert gateway.ask("shop.example.com").status == 301
         finally:
             gateway.stop()
 
 
-def test_a_line_before_the_request_says_who_calls(tmp_path: Path, program: Program) -> None:
+def test_proxy_protocol_sets_client_address(tmp_path: Path, program: Program) -> None:
     gateway = Gateway(tmp_path, {"payment": program.server_port}, open=True, proxy_protocol=True)
     request = b"GET / HTTP/1.0\r\nhost: payment.lb.kvstore.local\r\n\r\n"
 
@@ -83,7 +85,7 @@ def test_a_line_before_the_request_says_who_calls(tmp_path: Path, program: Progr
         gateway.stop()
 
 
-def test_headers_may_be_large(tmp_path: Path, program: Program) -> None:
+def test_header_size_limit_is_configurable(tmp_path: Path, program: Program) -> None:
     large = {f"x_{number}": 30_000 * "a" for number in range(4)}
     ports = {"payment": program.server_port}
     for kib, status in ((0, 431), (200, 200)):

@@ -1,4 +1,5 @@
-"""A real Envoy as a gateway does what documents and fixed names promise to clients outside."""
+"""Tests that a real Envoy gateway applies mesh resources and gateway host names to ingress
+traffic."""
 
 from __future__ import annotations
 
@@ -36,7 +37,7 @@ pytestmark = pytest.mark.compat
 DOCUMENTS = (Path(__file__).parent / "edge_documents.yaml").read_text()
 
 
-def test_a_fixed_name_leads_to_a_service(tmp_path: Path) -> None:
+def test_gateway_hostname_routes_to_service(tmp_path: Path) -> None:
     program = Program("payment")
     gateway = Gateway(tmp_path, {"payment": program.server_port})
     try:
@@ -59,7 +60,7 @@ def test_a_fixed_name_leads_to_a_service(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_an_open_gateway_asks_where_a_document_wants_it(tmp_path: Path) -> None:
+def test_open_gateway_requires_key_for_annotated_service(tmp_path: Path) -> None:
     program = Program("payment")
     text = """
 apiVersion: networking.istio.io/v1
@@ -81,7 +82,7 @@ spec: {hosts: [order], http: [{route: [{destination: {host: order}}]}]}
 
 
 @pytest.mark.nightly
-def test_an_open_path_opens_no_other_one(tmp_path: Path) -> None:
+def test_open_route_does_not_expose_other_paths(tmp_path: Path) -> None:
     program = Program("order")
     text = """
 apiVersion: networking.istio.io/v1
@@ -98,7 +99,7 @@ spec:
     gateway = Gateway(tmp_path, {"order": program.server_port}, text)
     try:
         assert gateway.ask("order", "/prices/1").status == 200
-        # Clients that send their key everywhere do not hand it to this program.
+        # The API key is stripped on open routes too, so it does not leak to the backend.
         assert (
             "x-api-key" not in gateway.ask("order", "/prices/1", x_api_key="good").told["headers"]
         )
@@ -109,11 +110,11 @@ spec:
         program.stop()
 
 
-# ---- each night ---------------------------------------------------------------------------------
+# ---- nightly ------------------------------------------------------------------------------------
 
 
 class World:
-    """A gateway with many documents, and programs behind it."""
+    """A gateway configured by many resources, and its backends."""
 
     def __init__(self, directory: Path) -> None:
         self.authority = Authority(directory)
@@ -164,7 +165,7 @@ class World:
         return f"Bearer {jwt.encode(told, self._key, 'ES256', {'kid': 'one'})}"
 
     def secure(self, host: str, *, named: str = "", shows: bool = False) -> tuple[int, str]:
-        """Status and text of an encrypted request; `named`: another host in the handshake."""
+        """Sends an HTTPS request and returns the status and body. `named` overrides the SNI."""
         context = web_context(str(self.authority.file))
         context.check_hostname = False
         if shows:
@@ -198,13 +199,13 @@ def world(running: World) -> World:
 
 
 @pytest.mark.nightly
-def test_nothing_was_refused(world: World) -> None:
+def test_envoy_accepts_all_resources(world: World) -> None:
     assert world.gateway.discovery.refused == []
     assert "deprecated" not in world.gateway.envoy.log
 
 
 @pytest.mark.nightly
-def test_a_canary_is_chosen_by_a_header_or_a_cookie(world: World) -> None:
+def test_canary_routing_by_header_or_cookie(world: World) -> None:
     assert world.ask("shop.example.com").program == "payment"
     assert world.ask("shop.example.com", x_canary="yes").program == "canary"
     assert world.ask("shop.example.com", cookie="a=b; canary=1").program == "canary"
@@ -212,7 +213,7 @@ def test_a_canary_is_chosen_by_a_header_or_a_cookie(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_requests_are_moved_and_changed(world: World) -> None:
+def test_redirects_and_rewrites(world: World) -> None:
     moved = world.ask("shop.example.com", "/old?a=1")
     assert (moved.status, moved.headers["location"]) == (308, "http://shop.example.com/new?a=1")
     changed = world.ask("shop.example.com", "/api/x")
@@ -225,7 +226,7 @@ def test_requests_are_moved_and_changed(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_tokens_are_checked_and_decide(world: World) -> None:
+def test_jwt_authentication_and_authorization(world: World) -> None:
     assert "x-user" not in world.ask("shop.example.com", x_user="root").told["headers"]
     good = world.ask("shop.example.com", authorization=world.token())
     assert good.told["headers"]["x-user"] == "ann"
@@ -237,7 +238,7 @@ def test_tokens_are_checked_and_decide(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_pages_of_one_other_site_may_ask(world: World) -> None:
+def test_cors_allows_only_configured_origin(world: World) -> None:
     for origin, allowed in (("https://www.example.com", True), ("https://evil.example", False)):
         told = {"origin": origin, "access_control_request_method": "GET"}
         answer = world.ask("shop.example.com", method="OPTIONS", **told)
@@ -246,7 +247,7 @@ def test_pages_of_one_other_site_may_ask(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_what_is_closed_or_late_says_so(world: World) -> None:
+def test_maintenance_timeout_and_overload_responses(world: World) -> None:
     closed = world.ask("closed.example.com")
     assert (closed.status, closed.headers["retry-after"]) == (503, "60")
     assert json.loads(closed.text)["message"] == "back at 8"
@@ -259,25 +260,25 @@ def test_what_is_closed_or_late_says_so(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_hosts_are_told_apart_by_their_certificates(world: World) -> None:
+def test_tls_settings_are_selected_by_sni(world: World) -> None:
     status, text = world.secure("shop.example.com")
     assert (status, json.loads(text)["program"]) == (200, "payment")
     assert world.secure(f"payment.lb.{ZONE}")[0] == 200
     assert world.secure("pay.example.com", shows=True)[0] == 200
     with pytest.raises((ssl.SSLError, OSError, IndexError)):
         world.secure("pay.example.com")
-    # Who has shown nothing for a host does not get there by the door of another one.
+    # A client cannot bypass a host's client certificate check by sending another host's SNI.
     assert world.secure("pay.example.com", named="shop.example.com")[0] == 421
 
 
 @pytest.mark.nightly
-def test_a_request_over_a_limit_is_answered_at_once(world: World) -> None:
+def test_oversized_request_is_rejected_early(world: World) -> None:
     connection = HTTPConnection("127.0.0.1", world.gateway.port, timeout=20)
     connection.putrequest("POST", "/", skip_host=True)
     connection.putheader("host", "small.example.com")
     connection.putheader("content-length", str(2**30))
     connection.endheaders()
-    answer = connection.getresponse()  # without a byte of the body
+    answer = connection.getresponse()  # no body has been sent
     told = json.loads(answer.read())
     assert (answer.status, told["error"]) == (413, "too_large")
     assert told["message"] == "the request has 1073741824 bytes; 10000 are allowed"
@@ -299,7 +300,7 @@ def test_a_request_over_a_limit_is_answered_at_once(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_an_old_client_and_a_slow_one(world: World) -> None:
+def test_http_1_0_client_and_slow_client(world: World) -> None:
     def said(*parts: str) -> str:
         with socket.create_connection(("127.0.0.1", world.gateway.port), timeout=20) as plain:
             for part in parts:
@@ -315,15 +316,15 @@ def test_an_old_client_and_a_slow_one(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_connections_pass_as_they_are(world: World) -> None:
+def test_tcp_passthrough(world: World) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{world.tcp_port}") as channel:
         call = channel.stream_stream("/tests.Echo/Talk")
         assert list(call(iter([b"a", b"b"]), timeout=10)) == [b"a", b"b"]
 
 
 @pytest.mark.nightly
-def test_a_grpc_stream_goes_back_and_forth(world: World) -> None:
-    """By a fixed name, and each message is answered before the next is sent."""
+def test_bidirectional_grpc_stream(world: World) -> None:
+    """Uses the gateway host name and waits for each echo before sending the next message."""
     authority = ("grpc.default_authority", f"echo.lb.{ZONE}")
     address = f"127.0.0.1:{world.gateway.port}"
     with grpc.insecure_channel(address, options=[authority]) as channel:
@@ -342,8 +343,8 @@ def test_a_grpc_stream_goes_back_and_forth(world: World) -> None:
 
 @pytest.mark.nightly
 @on_loop
-async def test_what_lasts_passes(running: World) -> None:
-    """100 MB, events, and a WebSocket."""
+async def test_long_lived_requests_are_streamed(running: World) -> None:
+    """Covers a 100 MB upload, server-sent events and a WebSocket."""
     headers = {"host": f"streams.lb.{ZONE}", "x-api-key": "good"}
     url = f"http://127.0.0.1:{running.gateway.port}"
 
@@ -357,7 +358,7 @@ async def test_what_lasts_passes(running: World) -> None:
         async with session.get(f"{url}/events") as answer:
             began = time.perf_counter()
             assert await answer.content.readline() == b"data: 0\n"
-            assert time.perf_counter() - began < 0.2  # not when all of them are there
+            assert time.perf_counter() - began < 0.2  # the response is not buffered
             assert (await answer.text()).count("data:") == 2
         async with session.ws_connect(f"{url}/socket") as talk:
             await talk.send_str("hello")
@@ -365,7 +366,7 @@ async def test_what_lasts_passes(running: World) -> None:
 
 
 @pytest.mark.nightly
-def test_documents_count_at_once(world: World) -> None:
+def test_resource_changes_apply_without_restart(world: World) -> None:
     host = "new.example.com"
     assert world.ask(host).status == 404
     more = """

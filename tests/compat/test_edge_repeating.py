@@ -1,4 +1,4 @@
-"""A real Envoy as a gateway before an instance that dies over each request."""
+"""Tests the retries of a real Envoy gateway when one instance drops every request."""
 
 from __future__ import annotations
 
@@ -47,11 +47,14 @@ def instances() -> Iterator[tuple[Instance, ...]]:
     dying.server_close()
 
 
-def test_who_may_repeat_a_request_does(tmp_path: Path, instances: tuple[Instance, ...]) -> None:
+def test_only_idempotent_requests_are_retried(
+    tmp_path: Path, instances: tuple[Instance, ...]
+) -> None:
     gateway = Gateway(tmp_path, {"payment": instances}, open=True)
 
     def answers(method: str) -> set[int]:
-        """Instances are drawn: one of two is left out by chance once in 500,000 times."""
+        """Returns the statuses of 20 requests. Random balancing misses an instance 1 time in
+        500,000."""
         return {gateway.ask("payment", method=method).status for _ in range(20)}
 
     def posts() -> Iterator[Answer]:
@@ -60,11 +63,13 @@ def test_who_may_repeat_a_request_does(tmp_path: Path, instances: tuple[Instance
 
     try:
         assert answers("GET") == {200}
-        assert answers("POST") == {200, 503}, "it may have been done"
+        assert answers("POST") == {200, 503}, (
+            "a POST may have been processed and must not be retried"
+        )
         refused = next(each for each in posts() if each.status == 503)
         assert refused.told["error"] == "no_answer"
         gateway.discovery.publish(gateway.translation(NEVER))
         assert gateway.discovery.refused == []
-        assert answers("GET") == {200, 503}, "as the document says"
+        assert answers("GET") == {200, 503}, "the VirtualService disables retries"
     finally:
         gateway.stop()

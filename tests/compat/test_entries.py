@@ -1,4 +1,5 @@
-"""Programs that documents add to the registry, called by a program beside a real Envoy."""
+"""Tests calls through a real Envoy sidecar to workloads that WorkloadEntries add to the
+registry."""
 
 from __future__ import annotations
 
@@ -58,10 +59,10 @@ class _Answer(BaseHTTPRequestHandler):
         self.wfile.write(b"file")
 
     def address_string(self) -> str:
-        return "a socket has none"
+        return "Unix socket"
 
     def log_message(self, *_: object) -> None:
-        """Nobody reads it."""
+        """Suppresses request logging."""
 
 
 def test_workload_entries_are_called_like_instances(tmp_path: Path) -> None:
@@ -84,14 +85,15 @@ def test_workload_entries_are_called_like_instances(tmp_path: Path) -> None:
         def called(url: str) -> str:
             try:
                 return ask(("127.0.0.1", port), f"/call/{url}").text
-            except RemoteDisconnected:  # so ends the program's answer if its own call fails
+            # the application closes the connection if its own request fails
+            except RemoteDisconnected:
                 return ""
 
         try:
             start("legacy", f"--port={own}", f"--sidecar-port={sidecar}")
             start("order", f"--port={port}")
             for each in agents:
-                until(lambda it=each: "is UP" in it.log(), "it is UP", timeout_s=60.0)
+                until(lambda it=each: "is UP" in it.log(), "the instance is UP", timeout_s=60.0)
             machine = f", serviceAccount: legacy, ports: {{http: {sidecar}}}"
             apply(
                 HOST.format(name="shop"),
@@ -100,19 +102,21 @@ def test_workload_entries_are_called_like_instances(tmp_path: Path) -> None:
                 ENTRY.format(name="file", address=f"unix://{file}", app="files", more=""),
             )
             caller = "http://shop.example.com/caller"
-            until(lambda: ORDER in called(caller), "the machine knows who calls", timeout_s=30.0)
-            until(lambda: called("http://files.example.com/") == "file", "a socket is called")
-            # The service moves into the registry, and keeps its name.
+            until(
+                lambda: ORDER in called(caller), "the VM sees the client's identity", timeout_s=30.0
+            )
+            until(lambda: called("http://files.example.com/") == "file", "the Unix socket responds")
+            # The service migrates into the registry under the same name.
             client.registry.register("shop", port=details.server_port, address="127.0.0.1")
-            until(lambda: ORDER not in called(caller), "the instance gets calls, too")
-            until(lambda: ORDER in called(caller), "and the machine goes on")
+            until(lambda: ORDER not in called(caller), "the instance also receives requests")
+            until(lambda: ORDER in called(caller), "the VM still receives requests")
             apply(DENY)
-            until(lambda: not called(caller), "the machine's sidecar denies calls")
+            until(lambda: not called(caller), "the VM's sidecar denies requests")
             assert not any(ORDER in called(caller) for _ in range(10))
-            # By its label alone, an entry belongs to the service of that name.
+            # The label alone adds an entry to the service of that name.
             plain = f", ports: {{http: {details.server_port}}}"
             apply(ENTRY.format(name="details", address="127.0.0.1", app="details", more=plain))
-            until(lambda: called(f"http://details:{details.server_port}/"), "details is called")
+            until(lambda: called(f"http://details:{details.server_port}/"), "details responds")
         finally:
             for each in agents:
                 each.stop()

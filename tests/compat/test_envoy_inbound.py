@@ -1,4 +1,4 @@
-"""A real Envoy in front of a program: what it keeps, and what it passes on."""
+"""Tests the buffering and forwarding of inbound requests by a real Envoy sidecar."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ EVERYTHING = STREAMS * PARTS * len(PART)
 
 
 class Listener(grpc.GenericRpcHandler):
-    """Takes streams by gRPC, and counts what arrives."""
+    """A gRPC server that accepts client streams and counts the received bytes."""
 
     def __init__(self) -> None:
         self.received = 0
@@ -61,7 +61,7 @@ class Listener(grpc.GenericRpcHandler):
 
 
 class Sink:
-    """Takes whatever is sent, and never answers."""
+    """A TCP server that reads all data and never responds."""
 
     def __init__(self) -> None:
         self.received = 0
@@ -97,7 +97,7 @@ class Sink:
 
 @contextmanager
 def streams(port: int) -> Iterator[None]:
-    """Calls that have said much, and are not over."""
+    """Keeps gRPC client streams open after sending a large amount of data on each."""
     over = threading.Event()
 
     def parts() -> Iterator[bytes]:
@@ -116,7 +116,7 @@ def streams(port: int) -> Iterator[None]:
 
 @contextmanager
 def uploads(port: int) -> Iterator[None]:
-    """The same without gRPC."""
+    """Keeps HTTP/1.1 uploads open after sending a large amount of data on each."""
     head = b"POST / HTTP/1.1\r\nhost: payment\r\ncontent-length: 9000000\r\n\r\n"
     with ExitStack() as stack:
         for _ in range(STREAMS):
@@ -126,7 +126,7 @@ def uploads(port: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("program", "calls"), [(Listener, streams), (Sink, uploads)])
-def test_long_requests_leave_nothing_in_the_sidecar_of_the_callee(
+def test_inbound_sidecar_does_not_buffer_long_requests(
     tmp_path: Path, program: Any, calls: Any
 ) -> None:
     called = program()
@@ -141,9 +141,9 @@ def test_long_requests_leave_nothing_in_the_sidecar_of_the_callee(
     try:
         before = allocated()
         with calls(port):
-            until(lambda: called.received >= EVERYTHING, "everything has arrived")
+            until(lambda: called.received >= EVERYTHING, "the backend has received all data")
             kept = allocated() - before
-        assert kept < EVERYTHING / 5, f"{kept} bytes are kept of {EVERYTHING}"
+        assert kept < EVERYTHING / 5, f"Envoy buffered {kept} of {EVERYTHING} bytes"
     finally:
         envoy.stop()
         discovery.stop()
@@ -154,7 +154,7 @@ WEB_CALL = {"content-type": "application/grpc-web+proto", "x-grpc-web": "1"}
 
 
 def web_call(at: tuple[str, int], **headers: str) -> tuple[bytes, dict[str, str]]:
-    """What a browser gets that calls a program by gRPC-Web: a message, and trailers."""
+    """Makes a gRPC-Web call as a browser would, and returns the message and the trailers."""
     connection = HTTPConnection(*at, timeout=10)
     connection.request("POST", "/tests.Shop/Buy", bytes(5), WEB_CALL | headers)
     answer = connection.getresponse()
@@ -169,8 +169,8 @@ def web_call(at: tuple[str, int], **headers: str) -> tuple[bytes, dict[str, str]
     return frames[0], dict(each.split(":", 1) for each in trailers if each)
 
 
-def test_browsers_call_by_grpc_web(tmp_path: Path) -> None:
-    """Through the sidecar of the program, that of another one, and a gateway."""
+def test_grpc_web(tmp_path: Path) -> None:
+    """Calls through the server's sidecar, a client's sidecar and a gateway."""
     shop = Shop("shop")
     port, behind, edge, usual = free_ports(4)
     inbound = {"listen": f"127.0.0.1:{behind}", "to": f"127.0.0.1:{shop.port}", "name": "grpc-web"}

@@ -1,4 +1,4 @@
-"""A real Envoy in front of a program that greets its callers, as MySQL does."""
+"""Tests a real Envoy in front of a server-first protocol such as MySQL."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALL = {"order", "cart", "nobody"}
 
 
 class Database:
-    """Says something before it is asked."""
+    """A server that sends a greeting before the client sends anything."""
 
     def __init__(self) -> None:
         self.callers = 0
@@ -52,7 +52,7 @@ class Database:
 
 
 def heard(port: int, issued: Issued | None) -> bytes:
-    """What a caller is told who says nothing."""
+    """Connects without sending data and returns what the server sends."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if issued:
@@ -70,11 +70,11 @@ def told(connection: socket.socket) -> bytes:
         while more := connection.recv(100):
             found += more
     except (ConnectionResetError, ssl.SSLError):
-        pass  # so it is refused
+        pass  # Envoy rejected the connection
     return found
 
 
-def test_who_is_denied_hears_nothing_and_the_program_nothing_of_them(tmp_path: Path) -> None:
+def test_denied_client_gets_no_greeting_and_never_reaches_server(tmp_path: Path) -> None:
     database = Database()
     authority = Authority(tmp_path / "identity")
     callers = {
@@ -101,7 +101,7 @@ def test_who_is_denied_hears_nothing_and_the_program_nothing_of_them(tmp_path: P
             (source.format("notPrincipals: [" + ORDER + "]"), {"cart", "nobody"}),
             ("action: DENY\n" + source.format(f"principals: [{CART}]"), {"order", "nobody"}),
             ("action: DENY\n" + source.format('notPrincipals: ["*"]'), {"order", "cart"}),
-            # By an address alone nobody is known beforehand.
+            # A rule that only matches addresses does not determine the identity in advance.
             (source.format('ipBlocks: ["127.0.0.0/8"]'), ALL),
         ):
             documents = [document("ap", spec)] if spec else []

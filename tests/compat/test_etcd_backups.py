@@ -1,7 +1,7 @@
-"""Backups between etcd and us, in both directions: the same keys, history, leases and users.
+"""Tests that backups move between etcd and kvstore with their keys, history, leases and users.
 
-`HashKV` covers every key with its revisions, versions and leases. After a random history it has to
-be the same on both sides, for the newest revision and for older ones.
+`HashKV` covers every key with its revisions, versions and leases. After a random workload, both
+sides must return the same hash for the latest revision and for older ones.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ pytestmark = pytest.mark.compat
 
 
 class Programs(NamedTuple):
-    """An etcd, and the tool of its version that restores backups."""
+    """An etcd server binary and the matching tool for restoring backups."""
 
     server: str
     restoring: str
@@ -71,14 +71,14 @@ STEPS = 300
 
 
 def write_backup(bench: Bench, path: Path) -> None:
-    """Makes the file that `snapshot save` takes."""
+    """Writes a backup file in the format of `snapshot save`."""
     with closing(bench.store.read()) as txn:
         content = b"".join(BoltWriter(exported_buckets(txn)).pieces())
     path.write_bytes(content + hashlib.sha256(content).digest())
 
 
 def read_backup(path: Path) -> Bench:
-    """A machine that goes on from an etcd's backup."""
+    """Returns a state machine restored from an etcd backup."""
     store = MemoryStore(Machine.TABLES)
     with BoltFile(path, path.stat().st_size // 512 * 512) as file:
         import_file(file, path, store)
@@ -86,13 +86,13 @@ def read_backup(path: Path) -> Bench:
 
 
 def compare(etcd: Etcd, bench: Bench) -> None:
-    """Every readable revision of late, and every lease with its keys."""
+    """Compares the hashes of recent readable revisions, and every lease with its keys."""
     machine = bench.machine
-    # etcd 3.4 refuses the compacted revision itself.
+    # etcd 3.4 rejects a request for the compacted revision itself.
     lowest = max(machine.compact_revision + 1, machine.revision - 30, 1)
     for revision in (0, *range(lowest, machine.revision + 1)):
         if not bench.pairs(revision):
-            # Before 3.4.34 and 3.5.16 etcd then counts deletions that it would drop.
+            # Before 3.4.34 and 3.5.16, etcd hashes tombstones here that it would drop.
             continue
         theirs = etcd.call(HashKVRequest(revision=revision))
         ours = bench.hash_kv(revision), machine.compact_revision
@@ -108,7 +108,7 @@ def compare(etcd: Etcd, bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_etcds_history_goes_on_here(tmp_path: Path, programs: Programs, seed: int) -> None:
+def test_etcd_backup_restores_into_kvstore(tmp_path: Path, programs: Programs, seed: int) -> None:
     with running_etcd(None, *programs) as etcd:
         traffic = Traffic(seed, lambda: etcd.call(RangeRequest(key=b"k")).header.revision)
         for _ in range(STEPS):
@@ -124,7 +124,7 @@ def test_an_etcds_history_goes_on_here(tmp_path: Path, programs: Programs, seed:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_history_of_ours_goes_on_in_etcd(tmp_path: Path, programs: Programs, seed: int) -> None:
+def test_kvstore_backup_restores_into_etcd(tmp_path: Path, programs: Programs, seed: int) -> None:
     bench = Bench(MemoryStore(Machine.TABLES))
     traffic = Traffic(seed, lambda: bench.machine.revision)
     for _ in range(STEPS):
@@ -144,7 +144,7 @@ def test_a_history_of_ours_goes_on_in_etcd(tmp_path: Path, programs: Programs, s
 
 @pytest.fixture(scope="module")
 def taken(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A backup of a member that has users, a service, and a key on a lease."""
+    """Returns a backup of a member that has users, a service and a leased key."""
     path = tmp_path_factory.mktemp("taken") / "backup.db"
     with make_cluster(path.parent) as cluster:
         where = f"--endpoints={cluster.endpoints}"
@@ -161,18 +161,16 @@ def taken(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_etcds_tools_verify_a_backup_and_say_the_same_of_it(
-    taken: Path, programs: Programs
-) -> None:
+def test_etcd_tools_verify_backup_and_report_same_status(taken: Path, programs: Programs) -> None:
     said = etcdctl("snapshot", "status", str(taken), "-w", "json", program=programs.restoring)
     theirs = json.loads(said)
     if programs.restoring == "etcdctl":
-        del theirs["totalKey"]  # this version counts leases, users and so on, too
+        del theirs["totalKey"]  # this version also counts leases, users and other records
     ours = json.loads(kvstore("snapshot", "status", str(taken), "-w", "json"))
     assert theirs.items() <= ours.items()
 
 
-def test_users_go_along(taken: Path, programs: Programs) -> None:
+def test_users_are_restored_into_etcd(taken: Path, programs: Programs) -> None:
     with running_etcd(taken, *programs) as etcd:
 
         def get(user: str, key: str) -> str:
@@ -185,10 +183,10 @@ def test_users_go_along(taken: Path, programs: Programs) -> None:
         assert "ann" in etcdctl(f"--endpoints={etcd.address}", "--user=root:secret", "user", "list")
 
 
-def test_what_only_we_have_comes_back_from_an_etcd(
+def test_kvstore_specific_data_survives_round_trip_through_etcd(
     taken: Path, programs: Programs, tmp_path: Path
 ) -> None:
-    """The history of services, here, lies in a bucket of its own."""
+    """Uses the service history, which is stored in a separate bucket."""
     with running_etcd(taken, *programs) as etcd:
         words = ("--user=root:secret", "snapshot", "save", str(tmp_path / "back.db"))
         etcdctl(f"--endpoints={etcd.address}", *words)
@@ -200,7 +198,7 @@ def journal(path: Path) -> Iterator[tuple[bytes, bytes]]:
         yield from txn.scan(JOURNAL)
 
 
-def test_the_file_of_a_stopped_etcd_goes_on_here(tmp_path: Path) -> None:
+def test_database_of_stopped_etcd_can_be_restored(tmp_path: Path) -> None:
     with running_etcd() as etcd:
         for number in range(20):
             etcd.call(PutRequest(key=b"k%d" % number, value=b"v"))
@@ -212,8 +210,8 @@ def test_the_file_of_a_stopped_etcd_goes_on_here(tmp_path: Path) -> None:
     assert said.startswith("Restored revision 21 ")
 
 
-def test_the_file_of_a_killed_etcd_is_refused_while_its_log_has_more(tmp_path: Path) -> None:
-    # Otherwise it writes its file ten times a second, and perhaps right before it is killed.
+def test_database_of_killed_etcd_is_rejected_if_wal_is_ahead(tmp_path: Path) -> None:
+    # By default etcd commits every 100 ms, which could be just before it is killed.
     seldom = "--backend-batch-interval=1h"
     with running_etcd(None, "etcd", "etcdctl", seldom) as etcd:
         for number in range(20):
@@ -255,7 +253,7 @@ def test_requests_that_change_no_key_do_not_block_a_restore(
             "snapshot", "restore", str(file), f"--data-dir={tmp_path}", "--skip-hash-check"
         )
         assert said.startswith("Restored revision 2 ")
-        assert AUTH in read_backup(file).machine.features  # Otherwise nobody can write.
+        assert AUTH in read_backup(file).machine.features  # Otherwise all writes would fail.
         config = NodeConfig(
             name="a",
             data_dir=etcd.data,

@@ -1,11 +1,11 @@
-"""Debian's etcdctl against etcd and against us: the same script must print the same.
+"""Compares the output of Debian's etcdctl against etcd with its output against kvstore.
 
-Each script in scripts/ runs on a fresh one-node cluster. What must differ (ids, times, sizes, raft
-indexes) is replaced by placeholders first. What still differs must be explained in DIFFERENCES.md;
-an explanation that is not needed fails too, so that the file stays true.
+Each script in scripts/ runs on a fresh single-member cluster. Values that always vary (IDs, times,
+sizes and Raft indexes) are replaced with placeholders. Each remaining difference needs an entry in
+DIFFERENCES.md. An unused entry also fails the test, which keeps the file accurate.
 
-What etcdctl prints with etcd is always the same: it stands in recorded/, and is compared with the
-real thing each night. KVSTORE_GOLDEN=rewrite writes it anew; read the difference.
+The output against etcd is deterministic, so it is stored in recorded/ and verified nightly. To
+regenerate it, set KVSTORE_GOLDEN=rewrite and review the diff.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.timeout(240)]
 
 @dataclass(frozen=True)
 class Difference:
-    """One entry of DIFFERENCES.md: where we print other lines than etcd 3.4, and why."""
+    """An entry in DIFFERENCES.md: lines in which the output differs from that of etcd 3.4."""
 
     script: str
     theirs: tuple[str, ...]
@@ -51,7 +51,7 @@ def read_differences(text: str) -> list[Difference]:
 
 
 def normalise(text: str, replacements: dict[str, str]) -> list[str]:
-    """Puts placeholders for what no two clusters share."""
+    """Replaces cluster-specific values with placeholders."""
     for value, name in replacements.items():
         text = text.replace(value, name)
     rules: list[tuple[str, str | Callable[[re.Match[str]], str]]] = [
@@ -75,14 +75,14 @@ def normalise(text: str, replacements: dict[str, str]) -> list[str]:
         ),
         (r"-{3,}\+", "-----+"),
         (r'\{"level":"[^\n]*\n', ""),
-        # What is left of a lease depends on how busy the machine is.
+        # A lease's remaining TTL depends on the host's load.
         (r"remaining\(\d+s\)", "remaining(<n>s)"),
         (r'"ttl":\d+', '"ttl":<n>'),
     ]
     text = re.sub(r"(?m)^\|.*$", lambda m: re.sub(" {2,}", " ", m[0]), text)
     for pattern, new in rules:
         text = re.sub(pattern, new, text)
-    # etcd lists a lease's keys in no order.
+    # etcd lists a lease's keys in arbitrary order.
     text = re.sub(
         r"attached keys\(\[([^]]*)\]\)",
         lambda m: f"attached keys([{' '.join(sorted(m[1].split()))}])",
@@ -97,14 +97,15 @@ def normalise(text: str, replacements: dict[str, str]) -> list[str]:
     def named(match: re.Match[str]) -> str:
         return numbers.setdefault(match[0], f"<id{len(numbers) + 1}>")
 
-    # etcdctl pads some ids to 16 places: one that begins with a zero digit stands behind a blank.
+    # etcdctl pads some IDs to 16 columns, so a leading zero becomes a space.
     text = re.sub(r"\b(Member|cluster) +(?=[0-9a-f]{13,16}\b)", r"\1 ", text)
     text = re.sub(r"\b[0-9a-f]{13,16}\b|\b\d{15,20}\b", named, text)
     return [line.rstrip() for line in text.split("\n")]
 
 
 def run_script(script: Path, argv: tuple[str, ...], directory: Path, tool: str = "") -> list[str]:
-    """What the script prints with `tool` (etcdctl) against a server that `argv` starts."""
+    """Runs a script with `tool` (default: etcdctl) against the server `argv`; returns its
+    output."""
     etcdctl = tool or require("etcdctl")
     with make_cluster(directory, argv=argv, extra=["--bcrypt-cost=4"]) as cluster:
         server = cluster.servers[0]
@@ -131,7 +132,7 @@ def run_script(script: Path, argv: tuple[str, ...], directory: Path, tool: str =
 
 
 def record_of(script: Path) -> Path:
-    """What etcdctl prints with etcd."""
+    """Returns the path of the script's recorded output against etcd."""
     return HERE / "recorded" / f"{script.stem}.txt"
 
 
@@ -142,7 +143,7 @@ def recorded(script: Path) -> list[str]:
 def unexplained(
     theirs: list[str], ours: list[str], explained: list[Difference]
 ) -> tuple[list[str], list[Difference]]:
-    """The hunks that no entry explains, and the entries that explained nothing."""
+    """Returns the diff hunks that have no entry, and the entries that match no hunk."""
     unused = list(explained)
     left = []
     matcher = difflib.SequenceMatcher(a=theirs, b=ours, autojunk=False)
@@ -161,7 +162,7 @@ def unexplained(
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("script", ALL_SCRIPTS, ids=lambda p: p.stem)
-def test_the_record_is_true(script: Path, tmp_path: Path) -> None:
+def test_recorded_output_matches_etcd(script: Path, tmp_path: Path) -> None:
     said = run_script(script, (require("etcd"),), tmp_path)
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         record_of(script).write_text("\n".join(said))
@@ -169,7 +170,7 @@ def test_the_record_is_true(script: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda p: p.stem)
-def test_same_script_prints_the_same(script: Path, tmp_path: Path) -> None:
+def test_output_matches_etcd(script: Path, tmp_path: Path) -> None:
     ours = run_script(script, KVSTORE, tmp_path)
     explained = [
         d
@@ -178,4 +179,4 @@ def test_same_script_prints_the_same(script: Path, tmp_path: Path) -> None:
     ]
     left, unused = unexplained(recorded(script), ours, explained)
     assert not left, "not in DIFFERENCES.md:\n" + "\n".join(left)
-    assert not unused, f"explained but no longer different: {unused}"
+    assert not unused, f"obsolete entries in DIFFERENCES.md: {unused}"

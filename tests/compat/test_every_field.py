@@ -1,6 +1,6 @@
-"""Whatever a document may say, proxies and gRPC programs take what comes of it.
+"""Tests that Envoy and proxyless gRPC clients accept the translation of every supported field.
 
-A part that is refused takes all others of its resource with it, so that nothing may ever be.
+One invalid field makes a client NACK the whole xDS resource, so no field may cause a NACK.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def reading(text: str) -> list[AnyDocument]:
 
 
 def fields(message: Message, before: str = "") -> Iterator[str]:
-    """All that may be written, without old spellings and parts that stand elsewhere as well."""
+    """Yields the path of each supported field, except deprecated names and duplicated subtrees."""
     for field in message.fields:
         path, inner = before + field.name, field.type
         while isinstance(inner, ListOf | MapOf):
@@ -92,10 +92,10 @@ def written(value: Any, path: str = "") -> Iterator[str]:
 
 
 @pytest.mark.parametrize("kind", Kind)
-def test_every_field_is_tried(
+def test_every_field_is_covered(
     documents: list[AnyDocument], of_gateway_api: list[AnyDocument], kind: Kind
 ) -> None:
-    """Names that people choose stand between some fields: `headers.x-user.exact`."""
+    """Some paths contain user-defined names, such as `headers.x-user.exact`."""
     tried = {
         path
         for each in (*documents, *of_gateway_api)
@@ -111,7 +111,7 @@ def test_every_field_is_tried(
     assert missing == []
 
 
-def test_envoy_refuses_nothing(documents: list[AnyDocument], tmp_path: Path) -> None:
+def test_sidecar_accepts_every_field(documents: list[AnyDocument], tmp_path: Path) -> None:
     port, proxy, *inbound = free_ports(5)
     discovery = Discovery(Translation(Policies(documents), SHOP))
     told = {
@@ -138,8 +138,8 @@ def test_envoy_refuses_nothing(documents: list[AnyDocument], tmp_path: Path) -> 
         discovery.stop()
 
 
-def test_gateways_refuse_nothing(documents: list[AnyDocument], tmp_path: Path) -> None:
-    """Routes for calls inside the mesh count for their fixed names."""
+def test_gateway_accepts_every_field(documents: list[AnyDocument], tmp_path: Path) -> None:
+    """Mesh-internal routes also apply to the gateway host names of their services."""
     plain, secure = free_ports(2)
     own = Authority(tmp_path).issue()
     files = {"certificate": str(own.cert), "key": str(own.key)}
@@ -167,7 +167,7 @@ def _server_names(listener: Any) -> Iterator[str]:
         yield from chain["filter_chain_match"]["server_names"]
 
 
-def test_grpc_refuses_nothing(documents: list[AnyDocument]) -> None:
+def test_grpc_client_accepts_every_field(documents: list[AnyDocument]) -> None:
     discovery = Discovery(Translation(Policies(documents), SHOP))
     caller = Caller(discovery.port)
     try:
@@ -179,7 +179,7 @@ def test_grpc_refuses_nothing(documents: list[AnyDocument]) -> None:
         discovery.stop()
 
 
-def test_nothing_of_the_gateway_api_is_refused(
+def test_every_gateway_api_field_is_accepted(
     of_gateway_api: list[AnyDocument], tmp_path: Path
 ) -> None:
     translation = Translation(Policies(of_gateway_api), SHOP)

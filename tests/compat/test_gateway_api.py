@@ -1,5 +1,7 @@
-"""The Gateway API at a real Envoy: requests go where the specification and its conformance suite
-say. Each case has documents, and requests with what becomes of them."""
+"""Tests that a real Envoy routes requests as the Gateway API and its conformance suite require.
+
+Each case has a list of resources and maps requests to their expected outcomes.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,7 @@ def world(running: Front) -> Front:
 
 
 CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
-    "the most exact match counts, whatever the order of rules": (
+    "the most specific match wins regardless of rule order": (
         [
             gateway(),
             route(
@@ -77,7 +79,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
             "GET any.example.com/": 404,
         },
     ),
-    "more headers and parameters come first": (
+    "more header and query parameter matches take precedence": (
         [
             gateway(),
             route(
@@ -101,7 +103,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
             "GET any.example.com/?animal=cat color=red": "one",
         },
     ),
-    "rules of several routes are one list for a host": (
+    "rules of several routes are merged per host": (
         [
             gateway(),
             route("a", rule("one"), hostnames=["a.example.com", "b.example.com"]),
@@ -121,7 +123,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
             "GET a.example.com:8080/v2": "two",
         },
     ),
-    "listeners and routes share hosts": (
+    "listener and route host names are intersected": (
         [
             gateway(
                 listener("exact", "very.special.com"),
@@ -148,7 +150,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
             "GET wrong.com/s5": 404,
         },
     ),
-    "a request belongs to the listener with the most exact host": (
+    "the listener with the most specific host name wins": (
         [
             gateway(
                 listener("all"),
@@ -174,7 +176,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
             "GET abc.foo.example.com/one": "one",
         },
     ),
-    "only what may refer to others gets there": (
+    "cross-namespace references need permission": (
         [
             gateway(
                 listener("own", "own.example.com"),
@@ -240,7 +242,7 @@ CASES: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_requests(world: Front, case: str) -> None:
+def test_http_routing(world: Front, case: str) -> None:
     documents, requests = CASES[case]
     world.publish(*documents)
     found = {line: outcome(world.ask(line)) for line in requests}
@@ -259,7 +261,7 @@ def method(service: str = "", name: str = "", **more: Any) -> dict[str, Any]:
     return {"method": {key: value for key, value in told.items() if value}}
 
 
-def test_calls(world: Front) -> None:
+def test_grpc_routing(world: Front) -> None:
     world.publish(
         gateway(),
         route(
@@ -300,7 +302,7 @@ def test_calls(world: Front) -> None:
     assert call("d.example.com") == "UNIMPLEMENTED"
 
 
-def test_connections(world: Front) -> None:
+def test_tls_and_tcp_routing(world: Front) -> None:
     tls, tcp = free_ports(2)
     foreign = {"name": "away", "namespace": "far", "port": 8080, "weight": 1}
     half = [{"name": "one", "port": 8080, "weight": 1}, foreign]
@@ -323,7 +325,7 @@ def test_connections(world: Front) -> None:
             except OSError:
                 return ""
 
-    until(lambda: handshake("a.example.com"), "a connection by TLS")
+    until(lambda: handshake("a.example.com"), "a TLS handshake succeeds")
     assert not handshake("b.example.com")
 
     def program() -> str:
@@ -337,9 +339,11 @@ def test_connections(world: Front) -> None:
     assert 10 < found["one"] < 50
 
 
-def test_others_add_listeners(world: Front) -> None:
-    """Sets of listeners come from namespaces that the Gateway allows. Its own ones come first, then
-    those of the older set."""
+def test_listener_sets(world: Front) -> None:
+    """ListenerSets attach only from namespaces that the Gateway allows.
+
+    The Gateway's own listeners take precedence, followed by those of the older ListenerSet.
+    """
     allowed = {"namespaces": {"from": "Selector", "selector": named("shop", "far")}}
 
     def more(name: str, namespace: str, *hosts: str) -> dict[str, Any]:
@@ -373,7 +377,7 @@ def named(*namespaces: str) -> dict[str, Any]:
     return {"matchExpressions": [told]}
 
 
-def test_rules_for_one_gateway_leave_others_alone(world: Front) -> None:
+def test_policy_applies_only_to_its_target_gateway(world: Front) -> None:
     def policy(name: str, to: str, action: str, url: str) -> dict[str, Any]:
         return {
             "apiVersion": "security.istio.io/v1",
@@ -410,7 +414,7 @@ def test_rules_for_one_gateway_leave_others_alone(world: Front) -> None:
     }
 
 
-def test_datagrams(world: Front) -> None:
+def test_udp_routing(world: Front) -> None:
     (port,) = free_ports(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind(("127.0.0.1", 0))
@@ -442,8 +446,8 @@ def test_datagrams(world: Front) -> None:
             until(is_answered, "an answer")
 
 
-def test_ports_and_names_in_the_handshake(world: Front) -> None:
-    """A client that has shown one name gets no answer for the host of another listener (421)."""
+def test_listener_selection_by_port_and_sni(world: Front) -> None:
+    """A request for the host of a different listener than the SNI selected returns 421."""
 
     def secure(name: str, hostname: str = "") -> dict[str, Any]:
         tls = {"certificateRefs": [{"name": "any"}]}

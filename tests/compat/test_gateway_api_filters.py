@@ -1,4 +1,4 @@
-"""Filters of the Gateway API at a real Envoy: what happens to requests besides being sent on."""
+"""Tests of Gateway API route filters with a real Envoy."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def changed(where: str, **told: Any) -> dict[str, Any]:
     return {"type": f"{where}HeaderModifier", f"{where.lower()}HeaderModifier": named}
 
 
-def test_headers_are_changed(world: Front) -> None:
+def test_header_modifiers(world: Front) -> None:
     both = {"set": {"X-Set": "new 100%"}, "add": {"X-Add": "more"}, "remove": ["X-Gone"]}
     inner = {
         "backendRefs": [
@@ -143,7 +143,7 @@ def test_headers_are_changed(world: Front) -> None:
         assert told["headers"]["x-to"] == told["program"]
 
 
-def test_copies_timeouts_and_retries(world: Front) -> None:
+def test_mirroring_timeouts_and_retries(world: Front) -> None:
     copies = [
         {"type": "RequestMirror", "requestMirror": {"backendRef": {"name": name, "port": 8080}}}
         for name in ("two", "three")
@@ -160,7 +160,10 @@ def test_copies_timeouts_and_retries(world: Front) -> None:
     )
     assert world.ask("GET a.example.com/copied").program == "one"
     for name in ("two", "three"):
-        until(lambda name=name: world.programs[name].requests == ["/copied"], f"a copy at {name}")
+        until(
+            lambda name=name: world.programs[name].requests == ["/copied"],
+            f"{name} receives the mirrored request",
+        )
     one = world.programs["one"]
     one.wait_s = 0.5
     assert world.ask("GET a.example.com/hurried").status == 504
@@ -190,7 +193,7 @@ def test_retries_after_a_connection_error_and_a_backend_timeout(world: Front) ->
     until(lambda: slow.requests == ["/slow"] * 2, "the second attempt")
 
 
-def test_pages_of_other_sites(world: Front) -> None:
+def test_cors(world: Front) -> None:
     allowed = {
         "allowOrigins": ["https://www.foo.com", "https://*.bar.com"],
         "allowMethods": ["GET", "OPTIONS"],
@@ -236,7 +239,7 @@ def test_pages_of_other_sites(world: Front) -> None:
     assert answer.headers["access-control-allow-credentials"] == "true"
 
 
-def test_a_404_announces_json_only_if_it_has_a_body(world: Front) -> None:
+def test_404_has_json_content_type_only_with_body(world: Front) -> None:
     world.publish(gateway(), route("a", rule("one", {"method": "POST"})))
     get, head = world.ask("GET a.example.com/"), world.ask("HEAD a.example.com/")
     assert (get.status, get.headers["content-type"]) == (404, "application/json")

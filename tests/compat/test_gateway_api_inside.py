@@ -1,5 +1,5 @@
-"""Routes of the Gateway API with a Service as parent: callers inside the mesh follow them, with a
-sidecar or by gRPC's own means."""
+"""Tests that sidecars and proxyless gRPC clients apply Gateway API routes whose parent is a
+Service."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ VERSIONS = ("v1", "v2")
 
 
 class World:
-    """`order` and a neighbour in another namespace call `web` by sidecars, and `calls` by gRPC."""
+    """Sidecars for `order` and for a client in another namespace, plus HTTP and gRPC backends."""
 
     def __init__(self, directory: Path) -> None:
         self.programs = {each: Program(each) for each in VERSIONS}
@@ -76,7 +76,7 @@ class World:
     def ask(
         self, url: str = "/", *, guest: bool = False, port: int = 8080, **headers: str
     ) -> Answer:
-        """Sends a request of `order` or its neighbour to `web`."""
+        """Sends a request to `web` from `order`, or from the client in the other namespace."""
         return ask((f"127.3.{2 if guest else 1}.1", self.ports[port]), url, headers)
 
     def stop(self) -> None:
@@ -89,7 +89,7 @@ class World:
 
 @contextmanager
 def program(world: World, documents: Iterable[dict[str, Any]]) -> Iterator[Caller]:
-    """Starts a program that calls by gRPC, without a sidecar."""
+    """Starts a proxyless gRPC client."""
     discovery = Discovery(world.translation(documents))
     caller = Caller(discovery.port)
     try:
@@ -160,7 +160,7 @@ CANARIES = {
 
 
 @pytest.mark.parametrize("kind", CANARIES)
-def test_a_canary_works_in_both_languages(world: World, kind: str) -> None:
+def test_canary_with_istio_and_gateway_api_resources(world: World, kind: str) -> None:
     world.publish(*CANARIES[kind]("web"))
     requests = Counter(world.ask().program for _ in range(300))
     assert {world.ask(**{"x-user": "b"}).program for _ in range(10)} == {"v2"}
@@ -188,14 +188,14 @@ def test_paths_and_ports(world: World) -> None:
     assert world.ask("/v2more", port=9090).status == 200
 
 
-def test_a_route_for_connections_is_one_for_requests(world: World) -> None:
+def test_tcp_route_applies_to_http_requests(world: World) -> None:
     world.publish(
         *versions("web"), route("a", rule("web-v2"), kind="TCPRoute", parentRefs=to_service("web"))
     )
     assert {world.ask().program for _ in range(10)} == {"v2"}
 
 
-def test_a_route_for_a_service_elsewhere_counts_for_its_own_callers(world: World) -> None:
+def test_consumer_route_applies_only_to_its_namespace(world: World) -> None:
     marked = [{"type": "ResponseHeaderModifier"}]
     own, theirs = (
         [{**marked[0], "responseHeaderModifier": {"set": [{"name": "x-by", "value": by}]}}]

@@ -1,4 +1,4 @@
-"""A running gateway serves the Gateway API by HTTPS, with certificates from its folder."""
+"""Tests a running gateway that serves Gateway API listeners over HTTPS."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 
 class World:
-    """A gateway with a folder of certificates, before a program that speaks HTTPS itself."""
+    """A gateway with a credentials directory, in front of an HTTPS backend."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.authority = Authority(directory / "authority")
@@ -79,7 +79,7 @@ class World:
         }
 
     def ask(self, port: int, url: str = "/", client: Issued | None = None) -> tuple[int, str]:
-        """Returns the status and the body; 0 if there is no connection."""
+        """Returns the status and the body. The status is 0 if the connection fails."""
         context = web_context(str(self.authority.file))
         if client:
             context.load_cert_chain(client.cert, client.key)
@@ -126,7 +126,7 @@ def encrypted(service: str, name: str, **more: Any) -> dict[str, Any]:
     )
 
 
-def test_https_from_end_to_end(world: World) -> None:
+def test_end_to_end_https(world: World) -> None:
     tls = {"certificateRefs": [{"name": "shop"}]}
     clients = {"caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": "shop"}]}
     documents = [
@@ -150,11 +150,13 @@ def test_https_from_end_to_end(world: World) -> None:
         each["metadata"]["namespace"] = "default"
     answer = world.client.call(mesh.apply({"a.yaml": yaml.dump_all(documents)}))
     assert answer.accepted, answer.problems
-    until(lambda: world.ask(world.secure)[0] == 200, "an answer by HTTPS")
-    assert world.ask(world.secure, "/other")[0] == 503, "the program has another name"
+    until(lambda: world.ask(world.secure)[0] == 200, "an HTTPS request succeeds")
+    assert world.ask(world.secure, "/other")[0] == 503, (
+        "the backend's certificate is for another name"
+    )
     until(lambda: world.ask(world.mutual, client=world.issue("ann"))[0] == 200, "an answer")
-    assert world.ask(world.mutual)[0] == 0, "a client without a certificate gets in"
-    until(lambda: world.ask(world.stream)[0] == 200, "an answer by a TLSRoute")
+    assert world.ask(world.mutual)[0] == 0, "a client without a certificate must be rejected"
+    until(lambda: world.ask(world.stream)[0] == 200, "a request through the TLSRoute succeeds")
     check_status(world)
     check_namespace_labels(world)
 

@@ -1,4 +1,5 @@
-"""Backends of Gateway API routes at a real Envoy: missing ones, weights for UDP, EndpointSlices."""
+"""Tests of Gateway API backends with a real Envoy: missing backends, UDP weights,
+EndpointSlices."""
 
 from __future__ import annotations
 
@@ -130,7 +131,7 @@ def test_udp_senders_are_split_by_weight(front: Front) -> None:
         assert 20 < 250 - counts.total() < 85, "the missing backend's share is dropped"
 
 
-def test_a_gateway_follows_endpoint_slices(front: Front) -> None:
+def test_gateway_applies_endpoint_slice_changes(front: Front) -> None:
     def reached(**ready: bool) -> set[str | int]:
         slices = (
             endpoint_slice(

@@ -1,4 +1,4 @@
-"""A running gateway keeps credentials apart by namespace, and reports those it cannot use."""
+"""Tests that a running gateway isolates credentials by namespace and reports unusable ones."""
 
 from __future__ import annotations
 

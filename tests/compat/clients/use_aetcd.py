@@ -1,7 +1,7 @@
-"""Run by the Python of an environment that holds `aetcd`: every family of calls, checked.
+"""Exercises each API group of the `aetcd` library. Runs in an environment that has it installed.
 
-Arguments: a file that it does not need, and an address. It says "kill the leader" when it wants
-that, and reads a line once it has happened.
+Arguments: an unused file path and a member's address. Prints "kill the leader", then waits for a
+line on stdin that confirms the kill.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ import aetcd
 
 
 async def again(call, *arguments, **options):
-    """The library leaves it to its callers to repeat what has failed."""
+    """Retries a call until it succeeds, because the library does not retry."""
     while True:
         try:
             return await call(*arguments, **options)
@@ -84,7 +84,7 @@ async def main() -> None:
         assert members
         assert members[0].name
 
-        # another member
+        # leader failover
         lease = await client.lease(60)
         await client.put(b"kept", b"1", lease=lease)
         print("kill the leader", flush=True)

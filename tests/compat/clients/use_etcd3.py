@@ -1,7 +1,7 @@
-"""Run by the Python of an environment that holds `etcd3`: every family of calls, checked.
+"""Exercises each API group of the `etcd3` library. Runs in an environment that has it installed.
 
-Arguments: a file for a snapshot, and an address. It says "kill the leader" when it wants that, and
-reads a line once it has happened.
+Arguments: a snapshot file path and a member's address. Prints "kill the leader", then waits for a
+line on stdin that confirms the kill.
 """
 
 import sys
@@ -110,7 +110,7 @@ except Exception as error:
     refusal = repr(error)
 assert "key is not provided" in refusal, refusal
 
-# another member
+# leader failover
 lease = client.lease(60)
 client.put("kept", "1", lease=lease)
 print("kill the leader", flush=True)
@@ -118,7 +118,7 @@ sys.stdin.readline()
 
 
 def again(call):
-    """The library leaves it to its callers to repeat what has failed."""
+    """Retries a call for up to 60 seconds, because the library does not retry."""
     deadline = time.monotonic() + 60
     while True:
         try:

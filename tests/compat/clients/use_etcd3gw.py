@@ -1,7 +1,7 @@
-"""Uses OpenStack's client of etcd's JSON API: keys, a lease, a lock, and a watch of large values.
+"""Exercises OpenStack's client for etcd's JSON API: keys, leases, locks and large watch events.
 
-Arguments: a file that it does not need, and an address. It says "kill the leader" when it wants
-that, and reads a line once it has happened.
+Arguments: an unused file path and a member's address. Prints "kill the leader", then waits for a
+line on stdin that confirms the kill.
 """
 
 import sys
@@ -15,7 +15,7 @@ client = Etcd3Client(host=host, port=int(port), api_path=None, timeout=20)
 
 
 def again(call):
-    """The library leaves it to its callers to repeat what has failed."""
+    """Retries a call for up to 60 seconds, because the library does not retry."""
     deadline = time.monotonic() + 60
     while True:
         try:

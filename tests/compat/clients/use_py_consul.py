@@ -1,7 +1,7 @@
-"""Uses py-consul as a program would: a service that must call in, keys, and a lock.
+"""Exercises py-consul: a service with a TTL check, keys and a lock.
 
-Argument: a member's address. It says "kill the leader" when it wants that, and reads a line once it
-has happened.
+Argument: a member's address. Prints "kill the leader", then waits for a line on stdin that confirms
+the kill.
 """
 
 import sys
@@ -14,19 +14,19 @@ client = consul.Consul(host=host, port=int(port))
 
 
 def ready(**options):
-    """The index, and the instances whose checks all pass."""
+    """Returns the index and the instances whose checks all pass."""
     return client.health.service("Shop_Web", passing=True, **options)
 
 
 def change_of(read, index):
-    """What a blocking query brings once there is news; it may come early."""
+    """Runs a blocking query until the index changes. A single query may return early."""
     while True:
         newer, found = read(index=index, wait="30s")
         if newer != index:
             return newer, found
 
 
-# A service that must call in, with names that are no host names.
+# A service with a TTL check, whose name and ID are not valid host names.
 assert client.agent.service.register(
     "Shop_Web",
     service_id="web 1",
@@ -65,7 +65,7 @@ assert [each["Value"] for each in client.kv.get("py/", recurse=True)[1]] == [b"\
 done = client.txn.put([{"KV": {"Verb": "get", "Key": "py/greeting"}}])
 assert done["Results"][0]["KV"]["Value"] == "YWdhaW4=", done
 
-# A lock, which outlives the leader.
+# A lock survives a leader failover.
 mine, other = (client.session.create(name, ttl=20, lock_delay=0) for name in ("mine", "other"))
 assert client.kv.put("py/lock", "mine", acquire=mine)
 assert not client.kv.put("py/lock", "other", acquire=other)
@@ -81,7 +81,7 @@ assert "Session" not in client.kv.get("py/lock")[1]
 assert client.kv.delete("py/", recurse=True)
 assert client.kv.get("py/", recurse=True)[1] is None
 
-# The service is still there, until it goes.
+# The service stays registered until it is deregistered.
 assert ready()[1][0]["Service"]["ID"] == "web 1"
 assert client.agent.service.deregister("web 1")
 assert not client.agent.service.deregister("web 1")

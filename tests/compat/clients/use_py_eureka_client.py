@@ -1,7 +1,7 @@
-"""Uses py_eureka_client as a program would: registers, finds itself and is found, and leaves.
+"""Exercises py_eureka_client: registration, discovery and deregistration.
 
-Argument: the members' URLs, with commas. It says "kill the leader" when it wants that, and reads a
-line once it has happened.
+Argument: comma-separated member URLs. Prints "kill the leader", then waits for a line on stdin that
+confirms the kill.
 """
 
 import sys
@@ -19,13 +19,13 @@ class Greeter(BaseHTTPRequestHandler):
         self.wfile.write(b"hello")
 
     def log_message(self, *_):
-        """Says nothing."""
+        """Suppresses request logging."""
 
 
 def wait_for(what, holds):
     deadline = time.monotonic() + 60
     while not holds():
-        assert time.monotonic() < deadline, f"waited in vain: {what}"
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.05)
 
 
@@ -34,7 +34,7 @@ threading.Thread(target=greeter.serve_forever, daemon=True).start()
 
 
 def start(name, **options):
-    """A client that calls in every second, and asks for news as often."""
+    """Starts a client that renews its lease and fetches the registry every second."""
     return eureka_client.get_event_loop().run_until_complete(begin(name, **options))
 
 
@@ -53,7 +53,7 @@ async def begin(name, **options):
 
 
 def call(client, name):
-    """What a service says that is found by its name."""
+    """Resolves a service by name, sends it a request and returns the response body."""
     work = client.do_service(name, "/")
     return eureka_client.get_event_loop().run_until_complete(work)
 
@@ -73,7 +73,7 @@ assert call(first, "py_first") == "hello"
 print("kill the leader", flush=True)
 sys.stdin.readline()
 second = start("py_second")
-wait_for("the first hears of the second", lambda: finds(first, "py_second"))
+wait_for("the first client discovers the second", lambda: finds(first, "py_second"))
 assert call(first, "py_second") == "hello"
 assert call(second, "py_first") == "hello"
 

@@ -1,7 +1,7 @@
-"""Calls services through `xds:///NAME`, without a proxy.
+"""A proxyless gRPC client that calls services through `xds:///NAME`.
 
-Reads lines with a target and how often to call it, and writes what came back: the names of the
-servers, or of statuses.
+Each input line has a target and a call count. Each output line has the server name or the error
+status of each call.
 """
 
 from __future__ import annotations
