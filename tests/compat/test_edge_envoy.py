@@ -53,7 +53,10 @@ def test_gateway_hostname_routes_to_service(tmp_path: Path) -> None:
         assert "x_api_client" not in found.told["headers"]
         unknown = gateway.ask("nobody")
         assert unknown.status == 404
-        assert json.loads(unknown.text)["message"] == f"this gateway knows no host nobody.lb.{ZONE}"
+        assert (
+            json.loads(unknown.text)["message"]
+            == f"this gateway has no route for host nobody.lb.{ZONE}"
+        )
     finally:
         gateway.stop()
         program.stop()

@@ -17,6 +17,7 @@ from kvstore.mesh.shapes import is_visible
 __all__ = ("check_routes",)
 
 _HTTP_FAILURE: Final = "requests get a 503"
+_MIRROR_FAILURE: Final = "requests are not mirrored"
 _SAFE: Final = ("GET", "HEAD", "OPTIONS")
 _AFTER: Final = frozenset(("5xx", "gateway-error", "reset", "retriable-4xx", "internal"))
 """Retry conditions that can occur after the application has processed the request."""
@@ -28,6 +29,8 @@ def check_routes(policies: Policies, directory: Directory) -> Iterator[Advice]:
         for field, destination in _destinations(document.spec):
             is_http = field.startswith("spec.http")
             failure = _HTTP_FAILURE if is_http else "connections are closed"
+            if field.endswith(".mirror"):
+                failure = _MIRROR_FAILURE
             for text in _check_destination(document, destination, failure, policies, directory):
                 yield Advice(document, field, text)
         for at, route in enumerate(document.spec.http):
@@ -93,7 +96,8 @@ def _check_subset(
         if subset in names:
             continue
         if rule is None:
-            effect = "get a 503" if failure == _HTTP_FAILURE else "cannot connect"
+            effects = {_HTTP_FAILURE: "get a 503", _MIRROR_FAILURE: "do not mirror requests"}
+            effect = effects.get(failure, "cannot connect")
             text = f"callers in {namespace} {effect} because no DestinationRule applies there"
             yield f"{text}; define subset {subset} in the namespace of {host}"
         elif namespace == document.name.namespace:

@@ -25,7 +25,7 @@ _PARAMETER: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _HEADER: Final = re.compile(r"[a-z0-9_-]{1,64}")
 _OTHER_HEADERS: Final = ("host", "connection", "content-length", "content-type", "cookie", "te")
 """Reserved headers that cannot carry an API key."""
-_USUAL: Final = "it is under maintenance; please come back later"
+_USUAL: Final = "the service is under maintenance; try again later"
 _TRUTHS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 

@@ -236,9 +236,9 @@ gateway:
                             match_if_key_not_found: true
                   body_format_override:
                     json_format:
-                      do: try again in a moment
+                      do: retry after a short delay
                       error: not_counted
-                      message: the cluster that knows the API keys does not answer
+                      message: 'the API key could not be verified: the kvstore cluster is unavailable'
                     content_type: application/json
                   headers_to_add:
                     - header:
@@ -257,9 +257,9 @@ gateway:
                                 runtime_key: kvstore.no_instance
                   body_format_override:
                     json_format:
-                      do: try again in a moment
+                      do: retry after a short delay
                       error: no_instance
-                      message: no instance of this service is healthy at the moment
+                      message: the service has no healthy instance
                     content_type: application/json
                   headers_to_add:
                     - header:
@@ -281,9 +281,9 @@ gateway:
                                 runtime_key: kvstore.no_answer
                   body_format_override:
                     json_format:
-                      do: try again in a moment
+                      do: retry after a short delay
                       error: no_answer
-                      message: the service has closed the connection
+                      message: the connection to the service failed or was reset
                     content_type: application/json
                   headers_to_add:
                     - header:
@@ -302,9 +302,9 @@ gateway:
                                 runtime_key: kvstore.too_busy
                   body_format_override:
                     json_format:
-                      do: try again in a moment
+                      do: retry after a short delay
                       error: too_busy
-                      message: the service has as many requests as it may have at a time
+                      message: the service has reached its limit of concurrent requests
                     content_type: application/json
                   headers_to_add:
                     - header:
@@ -317,9 +317,9 @@ gateway:
                         expression: response.code_details == "local_rate_limited"
                   body_format_override:
                     json_format:
-                      do: try again later, or send a key if you have one
+                      do: retry later, or send an API key
                       error: too_often
-                      message: there were too many calls without an API key
+                      message: rate limit exceeded for requests without an API key
                     content_type: application/json
                 - filter:
                     and_filter:
@@ -334,9 +334,9 @@ gateway:
                                 runtime_key: kvstore.too_late
                   body_format_override:
                     json_format:
-                      do: try again in a moment
+                      do: retry after a short delay
                       error: too_late
-                      message: the service has not answered in time
+                      message: the request to the service timed out
                     content_type: application/json
                   headers_to_add:
                     - header:
@@ -355,9 +355,9 @@ gateway:
                                 runtime_key: kvstore.no_route
                   body_format_override:
                     json_format:
-                      do: look at the path, the method and the headers
+                      do: check the path, the method and the headers
                       error: no_route
-                      message: this host has nothing for such a request
+                      message: no route of this host matches the request
                     content_type: application/json
             request_headers_timeout: 60s
             strip_trailing_host_dot: true
@@ -384,10 +384,10 @@ gateway:
               status: 404
               body_format:
                 json_format:
-                  do: call a service as NAME.lb.kvstore.local (`kvstore service list` has the names),
-                    or write a VirtualService for the host
+                  do: address a service as NAME.lb.kvstore.local (`kvstore service list` shows the
+                    names), or create a VirtualService for the host
                   error: unknown_host
-                  message: this gateway knows no host %REQ(:AUTHORITY)%
+                  message: this gateway has no route for host %REQ(:AUTHORITY)%
                 content_type: application/json
             typed_per_filter_config:
               envoy.filters.http.ext_authz:

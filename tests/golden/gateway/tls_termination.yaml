@@ -358,9 +358,9 @@ gateway:
                               match_if_key_not_found: true
                     body_format_override:
                       json_format:
-                        do: try again in a moment
+                        do: retry after a short delay
                         error: not_counted
-                        message: the cluster that knows the API keys does not answer
+                        message: 'the API key could not be verified: the kvstore cluster is unavailable'
                       content_type: application/json
                     headers_to_add:
                       - header:
@@ -379,9 +379,9 @@ gateway:
                                   runtime_key: kvstore.no_instance
                     body_format_override:
                       json_format:
-                        do: try again in a moment
+                        do: retry after a short delay
                         error: no_instance
-                        message: no instance of this service is healthy at the moment
+                        message: the service has no healthy instance
                       content_type: application/json
                     headers_to_add:
                       - header:
@@ -403,9 +403,9 @@ gateway:
                                   runtime_key: kvstore.no_answer
                     body_format_override:
                       json_format:
-                        do: try again in a moment
+                        do: retry after a short delay
                         error: no_answer
-                        message: the service has closed the connection
+                        message: the connection to the service failed or was reset
                       content_type: application/json
                     headers_to_add:
                       - header:
@@ -424,9 +424,9 @@ gateway:
                                   runtime_key: kvstore.too_busy
                     body_format_override:
                       json_format:
-                        do: try again in a moment
+                        do: retry after a short delay
                         error: too_busy
-                        message: the service has as many requests as it may have at a time
+                        message: the service has reached its limit of concurrent requests
                       content_type: application/json
                     headers_to_add:
                       - header:
@@ -439,9 +439,9 @@ gateway:
                           expression: response.code_details == "local_rate_limited"
                     body_format_override:
                       json_format:
-                        do: try again later, or send a key if you have one
+                        do: retry later, or send an API key
                         error: too_often
-                        message: there were too many calls without an API key
+                        message: rate limit exceeded for requests without an API key
                       content_type: application/json
                   - filter:
                       and_filter:
@@ -456,9 +456,9 @@ gateway:
                                   runtime_key: kvstore.too_late
                     body_format_override:
                       json_format:
-                        do: try again in a moment
+                        do: retry after a short delay
                         error: too_late
-                        message: the service has not answered in time
+                        message: the request to the service timed out
                       content_type: application/json
                     headers_to_add:
                       - header:
@@ -477,9 +477,9 @@ gateway:
                                   runtime_key: kvstore.no_route
                     body_format_override:
                       json_format:
-                        do: look at the path, the method and the headers
+                        do: check the path, the method and the headers
                         error: no_route
-                        message: this host has nothing for such a request
+                        message: no route of this host matches the request
                       content_type: application/json
               request_headers_timeout: 60s
               path_with_escaped_slashes_action: UNESCAPE_AND_FORWARD
@@ -575,7 +575,7 @@ gateway:
               status: 413
               body_format:
                 json_format:
-                  do: send less at a time
+                  do: send a smaller request body
                   error: too_large
                   message: the request has %REQ(CONTENT-LENGTH)% bytes; 10000000 are allowed
                 content_type: application/json
@@ -693,7 +693,7 @@ gateway:
               status: 413
               body_format:
                 json_format:
-                  do: send less at a time
+                  do: send a smaller request body
                   error: too_large
                   message: the request has %REQ(CONTENT-LENGTH)% bytes; 10000000 are allowed
                 content_type: application/json
@@ -785,10 +785,10 @@ gateway:
               status: 404
               body_format:
                 json_format:
-                  do: call a service as NAME.lb.kvstore.local (`kvstore service list` has the names),
-                    or write a VirtualService for the host
+                  do: address a service as NAME.lb.kvstore.local (`kvstore service list` shows the
+                    names), or create a VirtualService for the host
                   error: unknown_host
-                  message: this gateway knows no host %REQ(:AUTHORITY)%
+                  message: this gateway has no route for host %REQ(:AUTHORITY)%
                 content_type: application/json
             typed_per_filter_config:
               envoy.filters.http.ext_authz:
@@ -943,7 +943,7 @@ gateway:
               status: 421
               body_format:
                 json_format:
-                  do: connect with TLS, and name the host in the handshake (SNI)
+                  do: open a new TLS connection with this host as the server name (SNI)
                   error: misdirected
                   message: '%REQ(:AUTHORITY)% is not served on this connection'
                 content_type: application/json

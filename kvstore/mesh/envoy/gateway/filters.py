@@ -76,8 +76,8 @@ pattern also matches underscores, which CGI and WSGI treat as hyphens."""
 _NOT_FOUND: Final = 404
 NO_ROUTE: Final = (
     "no_route",
-    "this host has nothing for such a request",
-    "look at the path, the method and the headers",
+    "no route of this host matches the request",
+    "check the path, the method and the headers",
 )
 """The error code, message and remedy for a request that matches no route of its host."""
 
@@ -146,7 +146,7 @@ def _reply(
     flags: str,
     error: str,
     message: str,
-    todo: str = "try again in a moment",
+    todo: str = "retry after a short delay",
     status: int = 503,
     more: Iterable[AccessLogFilter] = (),
 ) -> http.ResponseMapper:
@@ -175,14 +175,14 @@ REPLIES: Final = http.LocalReplyConfig(
         _reply(
             "UAEX",
             "not_counted",
-            "the cluster that knows the API keys does not answer",
+            "the API key could not be verified: the kvstore cluster is unavailable",
             more=(NOT_ASKED,),
         ),
-        _reply("UH", "no_instance", "no instance of this service is healthy at the moment"),
-        _reply("UF UC LR UR", "no_answer", "the service has closed the connection"),
-        _reply("UO", "too_busy", "the service has as many requests as it may have at a time"),
+        _reply("UH", "no_instance", "the service has no healthy instance"),
+        _reply("UF UC LR UR", "no_answer", "the connection to the service failed or was reset"),
+        _reply("UO", "too_busy", "the service has reached its limit of concurrent requests"),
         TOO_OFTEN,
-        _reply("UT", "too_late", "the service has not answered in time", status=504),
+        _reply("UT", "too_late", "the request to the service timed out", status=504),
         _reply("NR", *NO_ROUTE, status=_NOT_FOUND),
     ]
 )

@@ -31,24 +31,24 @@ __all__ = ("URL_FILTER", "key_from_url", "take_from_url")
 URL_FILTER: Final = "key_in_url"
 _SCRIPT: Final = Template("""
 function envoy_on_request(handle)
-  local headers, told = handle:headers(), handle:filterContext()
-  local other = told:get("header")
+  local headers, context = handle:headers(), handle:filterContext()
+  local other = context:get("header")
   local sent = other and headers:get(other)
   if sent then
     headers:remove(other)
     sent = sent:gsub("^[Bb][Ee][Aa][Rr][Ee][Rr] +", "")
     if not headers:get("$header") then headers:replace("$header", sent) end
   end
-  local parameter = told:get("parameter")
+  local parameter = context:get("parameter")
   if not parameter then return end
   local path = headers:get(":path") or ""
   local mark = path:find("?", 1, true)
   if not mark then return end
-  local wanted = parameter .. "="
+  local prefix = parameter .. "="
   local others, key = {}, nil
   for each in (path:sub(mark + 1) .. "&"):gmatch("([^&]*)&") do
-    if each:sub(1, #wanted) == wanted then
-      key = key or each:sub(#wanted + 1)
+    if each:sub(1, #prefix) == prefix then
+      key = key or each:sub(#prefix + 1)
     else
       others[#others + 1] = each
     end

@@ -153,45 +153,45 @@ IS_ASKED: Final = MetadataMatcher(
 
 _SCRIPT: Final = Template("""
 local by_key, by_number, count, number = {}, {}, 0, 0
-local owing = nil  -- a key with calls that the member was not told of
+local unreported = nil  -- the key whose admitted requests have not been reported yet
 
--- A field of protobuf: its tag, and a text as its value.
+-- Encodes a length-delimited protobuf field.
 local function field(tag, text)
   local size = #text
   if size < 128 then return string.char(tag, size) .. text end
   return string.char(tag, size % 128 + 128, math.floor(size / 128)) .. text
 end
 
--- A CheckRequest for so many calls with a key, as gRPC frames it.
-local function question(key, calls)
+-- Encodes a gRPC frame with a CheckRequest that reports `calls` requests for a key.
+local function check_request(key, calls)
   local header = field(26, field(10, "$header") .. field(18, key))
-  local told = field(82, field(10, "calls") .. field(18, tostring(calls)))
-  local message = field(10, field(34, field(18, header)) .. told)
+  local extension = field(82, field(10, "calls") .. field(18, tostring(calls)))
+  local message = field(10, field(34, field(18, header)) .. extension)
   return string.char(0, 0, 0, math.floor(#message / 256), #message % 256) .. message
 end
 
-local function tell(handle)
-  local one = owing
-  owing = nil
-  local calls = one.owed
-  one.owed = 0
-  one.questions[calls] = one.questions[calls] or question(one.key, calls)
+local function report(handle)
+  local entry = unreported
+  unreported = nil
+  local calls = entry.pending
+  entry.pending = 0
+  entry.frames[calls] = entry.frames[calls] or check_request(entry.key, calls)
   handle:httpCall("$members", {
     [":method"] = "POST", [":authority"] = "$members",
     [":path"] = "/envoy.service.auth.v3.Authorization/Check",
     ["content-type"] = "application/grpc", ["te"] = "trailers",
-  }, one.questions[calls], $patience, true)
+  }, entry.frames[calls], $timeout_ms, true)
 end
 
-local function remember(key, now)
+local function add_entry(key, now)
   if count == $keys then by_key, by_number, count = {}, {}, 0 end
   count, number = count + 1, number + 1
-  local one = {
+  local entry = {
     key = key, number = number, calls = 0, since = now, before = 0, busy = false,
-    ahead = 0, asked = 0, asked_at = 0, owed = 0, questions = {},
+    ahead = 0, checked = 0, checked_at = 0, pending = 0, frames = {},
   }
-  by_key[key], by_number[number] = one, one
-  return one
+  by_key[key], by_number[number] = entry, entry
+  return entry
 end
 
 function envoy_on_request(handle)
@@ -199,66 +199,69 @@ function envoy_on_request(handle)
   local key = headers:get("$header")
   if key == nil or #key > 1000 then return end
   local now = handle:timestamp()
-  local one = by_key[key] or remember(key, now)
-  one.calls = one.calls + 1
-  local past = now - one.since
-  if past < 0 or past >= $busy_ms then
-    local busy = past >= 0 and (one.calls - one.before) * $busy_ms >= $busy_calls * past
-    -- Since it was busy before, calls were asked about one by one: the key or its plan may have
-    -- changed.
-    if busy and not one.busy then one.ahead = 0 end
-    one.busy = busy
-    one.since, one.before = now, one.calls
+  local entry = by_key[key] or add_entry(key, now)
+  entry.calls = entry.calls + 1
+  local elapsed = now - entry.since
+  if elapsed < 0 or elapsed >= $busy_ms then
+    local busy = elapsed >= 0 and (entry.calls - entry.before) * $busy_ms >= $busy_calls * elapsed
+    -- Discard an allowance from an earlier busy period, because the key or its plan may have
+    -- changed since.
+    if busy and not entry.busy then entry.ahead = 0 end
+    entry.busy = busy
+    entry.since, entry.before = now, entry.calls
   end
-  local is_fresh = now >= one.asked_at and now < one.asked_at + $lasts
-  local passes = one.busy and one.ahead > 0 and is_fresh
-  -- Before a question, or its answer would not count them.
-  if owing and (owing ~= one or not passes) then tell(handle) end
-  if not one.busy then return end
+  local is_fresh = now >= entry.checked_at and now < entry.checked_at + $valid_ms
+  local passes = entry.busy and entry.ahead > 0 and is_fresh
+  -- Report before the next check, so that its response includes these requests.
+  if unreported and (unreported ~= entry or not passes) then report(handle) end
+  if not entry.busy then return end
   local notes = handle:streamInfo():dynamicMetadata()
-  notes:set("$notes", "key", one.number)
+  notes:set("$notes", "key", entry.number)
   if not passes then
     notes:set("$notes", "at", now)
-    notes:set("$notes", "call", one.calls)
+    notes:set("$notes", "call", entry.calls)
     return
   end
-  one.ahead = one.ahead - 1
-  one.owed = one.owed + 1
-  owing = one
-  if one.owed == $told then tell(handle) end
+  entry.ahead = entry.ahead - 1
+  entry.pending = entry.pending + 1
+  unreported = entry
+  if entry.pending == $report_after then report(handle) end
   headers:remove("$header")
-  headers:replace("x-api-client", one.client)
-  headers:replace("x-api-plan", one.plan)
+  headers:replace("x-api-client", entry.client)
+  headers:replace("x-api-plan", entry.plan)
   notes:set("$notes", "passes", true)
-  notes:set("$answer", "client", one.client)
-  -- The answer to an earlier call does not count those since.
-  if one.left then notes:set("$notes", "left", math.max(0, one.left - one.calls + one.asked)) end
+  notes:set("$answer", "client", entry.client)
+  -- Subtract the requests that arrived after the last check.
+  if entry.left then
+    notes:set("$notes", "left", math.max(0, entry.left - entry.calls + entry.checked))
+  end
 end
 
 function envoy_on_response(handle)
-  if owing then tell(handle) end
+  if unreported then report(handle) end
   local all = handle:streamInfo():dynamicMetadata()
   local notes = all:get("$notes")
-  local one = notes and by_number[notes.key]
-  if not one then return end
+  local entry = notes and by_number[notes.key]
+  if not entry then return end
   local headers = handle:headers()
   if not notes.passes then
-    local told = all:get("$answer")
-    if told and told.ahead and notes.call > one.asked then
-      one.asked, one.asked_at = notes.call, notes.at
-      one.ahead, one.client, one.plan, one.left = told.ahead, told.client, told.plan, nil
-      -- Without limits such headers are those of the service.
-      if not told.unlimited then
-        one.policy, one.limit = headers:get("ratelimit-policy"), headers:get("ratelimit-limit")
-        one.left = tonumber(headers:get("ratelimit-remaining"))
-        one.ends = notes.at + 1000 * (tonumber(headers:get("ratelimit-reset")) or 0)
+    local result = all:get("$answer")
+    if result and result.ahead and notes.call > entry.checked then
+      entry.checked, entry.checked_at = notes.call, notes.at
+      entry.ahead, entry.left = result.ahead, nil
+      entry.client, entry.plan = result.client, result.plan
+      -- If the plan has no limits, any rate limit headers come from the upstream service.
+      if not result.unlimited then
+        entry.policy, entry.limit = headers:get("ratelimit-policy"), headers:get("ratelimit-limit")
+        entry.left = tonumber(headers:get("ratelimit-remaining"))
+        entry.resets_at = notes.at + 1000 * (tonumber(headers:get("ratelimit-reset")) or 0)
       end
     end
   elseif notes.left then
-    headers:replace("ratelimit-policy", one.policy)
-    headers:replace("ratelimit-limit", one.limit)
+    headers:replace("ratelimit-policy", entry.policy)
+    headers:replace("ratelimit-limit", entry.limit)
     headers:replace("ratelimit-remaining", string.format("%d", notes.left))
-    local reset = math.max(0, math.ceil((one.ends - handle:timestamp()) / 1000))
+    local reset = math.max(0, math.ceil((entry.resets_at - handle:timestamp()) / 1000))
     headers:replace("ratelimit-reset", string.format("%d", reset))
   end
 end
@@ -273,12 +276,12 @@ def ahead(members: str, header: str) -> http.HttpFilter:
         header=header,
         notes=_NOTES,
         answer=KEY_FILTER,
-        patience=KEY_ANSWER_MS,
+        timeout_ms=KEY_ANSWER_MS,
         keys=AHEAD_KEYS_MAX,
         busy_ms=AHEAD_BUSY_MS,
         busy_calls=AHEAD_BUSY_CALLS,
-        lasts=AHEAD_MS,
-        told=AHEAD_TOLD,
+        valid_ms=AHEAD_MS,
+        report_after=AHEAD_TOLD,
     )
     # By default Envoy selects the route again after a script changes headers. A request must keep
     # the route for which the limits were applied, as it does when a member checks its key.

@@ -249,8 +249,8 @@ def unknown_host(suffix: str) -> Route:
     return _answer(
         404,
         "unknown_host",
-        "this gateway knows no host %REQ(:AUTHORITY)%",
-        f"call a service as NAME.{suffix} (`kvstore service list` has the names), or write a "
+        "this gateway has no route for host %REQ(:AUTHORITY)%",
+        f"address a service as NAME.{suffix} (`kvstore service list` shows the names), or create a "
         "VirtualService for the host",
     )
 
@@ -276,7 +276,7 @@ def misdirected() -> Route:
         421,
         "misdirected",
         "%REQ(:AUTHORITY)% is not served on this connection",
-        "connect with TLS, and name the host in the handshake (SNI)",
+        "open a new TLS connection with this host as the server name (SNI)",
     )
 
 
@@ -297,7 +297,7 @@ def too_large(match: RouteMatch, most: int) -> Route:
     size = made.headers.add(name="content-length")
     size.range_match.start, size.range_match.end = most + 1, 2**63 - 1
     text = f"the request has %REQ(CONTENT-LENGTH)% bytes; {most} are allowed"
-    return _answer(413, "too_large", text, "send less at a time", made)
+    return _answer(413, "too_large", text, "send a smaller request body", made)
 
 
 def to_https(port: int, *, is_usual: bool) -> list[Route]:

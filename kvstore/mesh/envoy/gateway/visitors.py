@@ -49,8 +49,8 @@ def _too_often() -> http.ResponseMapper:
     at that point."""
     body = {
         "error": "too_often",
-        "message": "there were too many calls without an API key",
-        "do": "try again later, or send a key if you have one",
+        "message": "rate limit exceeded for requests without an API key",
+        "do": "retry later, or send an API key",
     }
     is_so = ExpressionFilter(expression='response.code_details == "local_rate_limited"')
     return http.ResponseMapper(
