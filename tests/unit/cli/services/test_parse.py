@@ -163,11 +163,7 @@ def test_invalid_timestamps(text: str) -> None:
 def test_whole_seconds() -> None:
     assert times.whole_seconds("ttl", 10.0, least=1) == 10
     for seconds in (0.5, 0.0, 1.5):
-<<<<<<< HEAD
         with pytest.raises(CliError, match="--ttl must be"):
-=======
-        with pytest.raises(CliError, match="--ttl must"):
->>>>>>> d27fd51e (Regenerate the CLI golden files and align test data)
             times.whole_seconds("ttl", seconds, least=1)
 
 
