@@ -160,7 +160,7 @@ async def live(directory: Path, seed: int) -> None:
     try:
         await node.stop()
     except StorageError as error:
-        tell("did not stop in order", type(error).__name__, str(error))
+        tell("did not stop cleanly", type(error).__name__, str(error))
 
 
 async def lead_a_life(node: Node, seed: int) -> None:
@@ -299,7 +299,7 @@ async def unless_it_ends(node: Node, work: Awaitable[None]) -> None:
     await asyncio.wait((working, ending), return_when=asyncio.FIRST_COMPLETED)
     if ending.done():
         reason = ending.result()
-        tell("ended by itself", reason.kind.name, reason.message)
+        tell("stopped itself", reason.kind.name, reason.message)
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
         return

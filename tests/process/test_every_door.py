@@ -109,7 +109,7 @@ def questions() -> Iterator[tuple[str, list[Question]]]:
     ):
         yield name, [[head(path, f"Content-Length: {len(text)}"), text] for path in PATHS]
     yield (
-        "silence in the middle",
+        "stall in the middle",
         [
             [b""],
             [b"\x40\0"],
@@ -209,7 +209,7 @@ def test_abusive_requests_do_not_delay_other_clients(server: Server, name: str) 
         asyncio.run(everywhere())
         grown = max(held) - before
     puts, gets = p99_s(bystander.puts), p99_s(bystander.gets)
-    turns = [int(each) for each in re.findall(r"held for (\d+) ms", server.log()[told:])]
+    turns = [int(each) for each in re.findall(r"blocked for (\d+) ms", server.log()[told:])]
     print(
         f"{name}: {time.monotonic() - began:.1f} s, {grown:+.0f} MiB, others waited "
         f"{puts * 1000:.0f} ms (puts), {gets * 1000:.0f} ms (gets); longest event loop iteration: "

@@ -324,8 +324,8 @@ def what_became(jobs: Forker, past: Past, where: Path, armed: str) -> tuple[str,
     return words[0][0], str(words[0][-1]), outcome.word("passed")[name]
 
 
-ENDED, REFUSED = "ended by itself", "refused"
-UNSTARTED, UNSTOPPED = "did not start", "did not stop in order"
+ENDED, REFUSED = "stopped itself", "refused"
+UNSTARTED, UNSTOPPED = "did not start", "did not stop cleanly"
 EXPECTED: dict[str, tuple[Damage, str]] = {
     **dict.fromkeys(("wal.before_write", "wal.after_write", "wal.before_sync"), (lived, ENDED)),
     **dict.fromkeys(

@@ -182,7 +182,8 @@ async def test_registry_instances_are_published_as_endpoint_slices(cluster: Clus
             service = api.named("services")["payment"]
             assert service["spec"]["ports"][0]["port"] == 8080
             assert "selector" not in service["spec"]
-            await until(lambda: "taken is a Service of somebody else" in log.read_text(), "said")
+            skipped = "taken: the Service exists and is not managed"
+            await until(lambda: skipped in log.read_text(), "the conflict is logged")
             assert api.named("services")["taken"]["spec"] == SERVICE["spec"]
 
             await registry.drain("payment", "p1", namespace="shop")

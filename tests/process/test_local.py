@@ -141,7 +141,7 @@ def test_port_conflicts_are_reported(tmp_path: Path) -> None:
         for directory, flags, said in (
             ("b", [], r"the cluster in .* has 1 members, not 3"),
             ("b", ["--nodes=1"], r"port \d+ is in use, but the cluster in .* needs it"),
-            ("c", [f"--base-port={base}", "--nodes=1"], r"port \d+ is taken"),
+            ("c", [f"--base-port={base}", "--nodes=1"], r"port \d+ is in use; stop"),
             ("d", ["--nodes=0"], r"--nodes is 0"),
             ("d", ["--base-port=70000"], r"base-port"),
         ):

@@ -50,7 +50,7 @@ def fill(store, megabytes):
         txn.close()
 
 def send_to_disk():
-    # As the system does by itself after half a minute. Nobody waits for what comes of it.
+    # Start writeback without waiting for the result, as the kernel does after 30 seconds.
     from kvstore.store.storage.page_cache import _function
     fd = os.open(PATH, os.O_RDONLY)
     _function("sync_file_range")(fd, 0, 0, 2)

@@ -52,7 +52,8 @@ def test_concurrent_applies_are_atomic(tmp_path: Path) -> None:
                 assert sum(each.startswith("ServiceEntry ") for each in lines) == DOCUMENTS
             else:
                 assert code == 1
-                assert "somebody else has changed ServiceEntry default/e0" in said
+                assert "ServiceEntry default/e0" in said
+                assert "modified concurrently" in said
         printed, _ = begin(third.endpoint, "get", "se", "-w", "json").communicate(timeout=60)
         found = [each["spec"]["location"] for each in json.loads(printed)["items"]]
         assert len(found) == DOCUMENTS

@@ -1,6 +1,6 @@
 """In-process members with one HTTP front end each.
 
-async with doors(tmp_path, make_app, "a", "b", "c") as cluster:
+async with http_frontends(tmp_path, make_app, "a", "b", "c") as cluster:
     response = await cluster.get("/v1/status/leader")
 """
 

@@ -169,7 +169,7 @@ class FakeRegistry:
     def _Register(self, request: Any, context: Any) -> Any:
         wanted = request.instance
         if not wanted.ports:
-            context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the instance has no port")
+            context.abort(grpc.StatusCode.INVALID_ARGUMENT, "instance has no port")
         with self._changed:
             self.registering += 1
             self._changed.wait_for(lambda: not self.busy or not context.is_active())

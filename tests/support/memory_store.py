@@ -121,7 +121,7 @@ class MemoryReadTxn:
         self._open = False
 
     def _table(self, name: str) -> _Table:
-        assert self._open, "the transaction is closed"
+        assert self._open, "the transaction has ended"
         return self._tables[name]
 
 
@@ -182,7 +182,7 @@ class MemoryWriteTxn(MemoryReadTxn):
             self.delete(table, key)
 
     def commit(self) -> None:
-        assert self._open, "the transaction is closed"
+        assert self._open, "the transaction has ended"
         store_point("store.before_commit", "<memory>")
         self._open = False
         self._store.commit(self._tables)

@@ -164,7 +164,7 @@ def ready_lines(ready: Ready) -> Iterator[str]:
         yield f"apply {_entries_text(ready.committed)}"
     yield from map(_read_state_text, ready.reads)
     for peer in ready.snapshot_targets:
-        yield f"snapshot wanted by {peer}"
+        yield f"snapshot needed by {peer}"
     for fetch in ready.fetches:
         yield f"fetch {fetch.first}..{fetch.last} for {fetch.peer}"
 

@@ -59,7 +59,7 @@ DOWN: Final = instance(
 STALE: Final = instance(
     "payment-3",
     stale=True,
-    reason=Reason("stale", "no heartbeat for 10 s; it keeps its status, because too many are so"),
+    reason=Reason("stale", "no heartbeat for 10 s; self-preservation is holding its status"),
     changed_at_ms=NOW_MS - 90_000_000,
 )
 SET: Final = instance(
@@ -81,7 +81,7 @@ EVERYONE: Final = (UP, DOWN, STALE, SET)
 GUARD: Final = Guard(NOW_MS - 20_000, NOW_MS + 580_000, 3, 4, "engaged")
 PAYMENT: Final = ServiceName("default", "payment")
 SHOP: Final = ServiceName("shop", "cart")
-STRAY: Final = Stray("/kvstore/services/default/payment/x", "the value is not JSON")
+STRAY: Final = Stray("/kvstore/services/default/payment/x", "value is not JSON")
 
 INSTANCES: Final = answers.InstancesResult(HEADER, EVERYONE, 38, GUARD, (STRAY,), fell_back=False)
 NOBODY: Final = answers.InstancesResult(
@@ -120,7 +120,7 @@ UNHEALTHY: Final = InstanceEvent(
     "unhealthy", DOWN.reason, 38, DOWN, left=True, time_ms=NOW_MS - 3_000
 )
 EXPIRED: Final = InstanceEvent(
-    "expired", Reason("expired", "no heartbeat for 10 s and a grace time of 30 s"), 41, DOWN, True
+    "expired", Reason("expired", "no heartbeat for 10 s and a grace period of 30 s"), 41, DOWN, True
 )
 HISTORY: Final = answers.HistoryResult(
     HEADER,
@@ -146,7 +146,7 @@ EXPLANATION: Final = answers.Explanation(
         answers.Finding("selection", False, "DOWN is not healthy"),
     ),
     recent=(UNHEALTHY,),
-    verdict="payment-2 gets no requests: it has missed its heartbeats",
+    verdict="payment-2 receives no traffic: it has missed its heartbeats",
 )
 ACKNOWLEDGED: Final = answers.Acknowledged(
     complete=False,

@@ -1,7 +1,7 @@
 """What Istio does with one request, given its resources as parsed YAML.
 
 Written from Istio's reference and source (`pilot/pkg/security`). It imports nothing from kvstore,
-so that it cannot share a mistake with the code under test. A proxy evaluates in this order:
+so that it cannot share a bug with the code under test. A proxy evaluates in this order:
 
     PeerAuthentication, path normalization, CUSTOM, RequestAuthentication, DENY, ALLOW, routes
 
