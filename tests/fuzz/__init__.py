@@ -1,1 +1,1 @@
-"""Hostile bytes for every parser and every request converter; see `targets`."""
+"""Fuzz tests for every parser and request converter. `targets` lists them."""

@@ -1,7 +1,7 @@
-"""What is fuzzed reaches nobody: inputs are full of addresses, and commands have defaults.
+"""Isolates fuzz targets from the network and from subprocesses.
 
-Every call to another place is refused here as if nobody were there, every name is unknown, and no
-program can be started.
+Fuzzed inputs contain arbitrary addresses and commands have default endpoints, so all outgoing
+connections, name lookups and process launches are made to fail.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ __all__ = ("alone",)
 
 
 def _refuse(*_arguments: Any, **_options: Any) -> NoReturn:
-    raise ConnectionRefusedError("nobody is there: this is a fuzz campaign")
+    raise ConnectionRefusedError("connections are blocked during fuzzing")
 
 
 def _unknown(*_arguments: Any, **_options: Any) -> NoReturn:
-    raise socket.gaierror(socket.EAI_NONAME, "no such name: this is a fuzz campaign")
+    raise socket.gaierror(socket.EAI_NONAME, "name resolution is blocked during fuzzing")
 
 
 def _missing(*_arguments: Any, **_options: Any) -> NoReturn:
-    raise FileNotFoundError("no such program: this is a fuzz campaign")
+    raise FileNotFoundError("subprocesses are blocked during fuzzing")
 
 
 @contextmanager
 def alone() -> Iterator[None]:
-    """So it is inside, for this whole process."""
+    """Blocks connections, name resolution and subprocesses in the whole process while active."""
     with ExitStack() as stack:
         for name in ("connect", "connect_ex", "sendto", "sendmsg"):
             stack.enter_context(patch.object(socket.socket, name, _refuse))

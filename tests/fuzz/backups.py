@@ -1,4 +1,4 @@
-"""Targets: an etcd's files, from which an operator restores."""
+"""Fuzz targets for the etcd files that a restore reads."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _files() -> list[bytes]:
 
 
 def _with_first_pages(data: bytes) -> bytes:
-    """The first pages have checksums, and say how long the file is."""
+    """Replaces the meta pages with ones that have valid checksums and the correct file size."""
     pages = max(len(data) // PAGE_BYTES, 3)
     return b"".join(pack_meta(number, 2, pages) for number in (0, 1)) + data[2 * PAGE_BYTES :]
 

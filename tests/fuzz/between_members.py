@@ -1,4 +1,4 @@
-"""Targets: what other members say, on the peer port and in answers."""
+"""Fuzz targets for peer traffic: incoming connections and responses from other members."""
 
 from __future__ import annotations
 
@@ -62,11 +62,11 @@ MESSAGES: tuple[messages.Message, ...] = (
     messages.ReadReply(_PEER, _OWN, 4, 6, [1, 2]),
     messages.TimeoutNow(_PEER, _OWN, 4),
 )
-"""One of each kind."""
+"""One message of each type."""
 
 
 def _unpacked(data: bytes) -> Any:
-    """What stands in a frame, or a refusal: this is not what is under test."""
+    """Decodes msgpack. Raises `Refused` on invalid input, because msgpack is not under test."""
     try:
         return msgpack.unpackb(data)
     except (ValueError, TypeError) as error:
@@ -74,7 +74,7 @@ def _unpacked(data: bytes) -> Any:
 
 
 def _mend_list(data: bytes) -> bytes:
-    """As much of the bytes as is msgpack, as one list: so that the fields are looked at."""
+    """Re-encodes the valid msgpack prefix as a list, so that the input reaches field validation."""
     unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=1 << 20)
     unpacker.feed(data)
     fields: list[Any] = []
@@ -97,7 +97,7 @@ def _feed_raft_message(data: bytes) -> None:
 
 
 def _feed_frames(data: bytes) -> None:
-    """However the bytes are torn, the same frames come out of them, or the same refusal."""
+    """Checks that the frames or the error do not depend on how the input is fragmented."""
     whole = _frames_of([data])
     step = len(data) // 2000 + 1
     assert _frames_of([data[at : at + step] for at in range(0, len(data), step)]) == whole
@@ -117,7 +117,7 @@ def _frames_of(pieces: Sequence[bytes]) -> list[object]:
 
 
 def _body(framed: bytes) -> bytes:
-    """What is in a frame."""
+    """Returns the payload of a frame."""
     (packed,) = wire.FrameReader(len(framed)).feed(framed)
     return packed
 
@@ -145,7 +145,7 @@ def _cluster() -> bytes:
     return wire.cluster_frame(Cluster(_CLUSTER, (member,)))
 
 
-# ---- the peer port ------------------------------------------------------------------------------
+# ---- Peer port ----
 
 
 async def _echo(payload: bytes) -> bytes:
@@ -178,34 +178,34 @@ def _local_member(directory: Path) -> LocalMember:
 
 
 class _NoDialer:
-    """Nobody can be reached: what is under test is who comes in."""
+    """A dialer that always fails. Only inbound connections are under test."""
 
     async def dial(self, *_arguments: object) -> None:
-        raise ConnectionRefusedError("nobody is there")
+        raise ConnectionRefusedError("peer is unreachable")
 
 
 class _Port:
-    """What inputs are fed to, one connection each."""
+    """A listener under test, which receives each input on a new connection."""
 
     alike = True
-    """However an input is torn, its outcome is the same."""
+    """Whether the outcome must be independent of fragmentation."""
 
     def __init__(self, _directory: Path) -> None:
-        """Called on the loop."""
+        """Runs on the event loop."""
 
     def connect(self) -> Any:
         return _Answers()
 
     async def rest(self) -> None:
-        """Waits for what the input has set going."""
+        """Waits for the work that the input started."""
         await settle()
 
     def refusal(self, sock: FakeSocket) -> str:
-        """Why the input was refused; empty if it was not."""
+        """Returns the reason why the input was rejected, or an empty string if it was accepted."""
         return "cut" if sock.aborted else ""
 
     async def close(self) -> None:
-        """The campaign is over."""
+        """Releases resources at the end of the campaign."""
 
 
 class _PeerPort(_Port):
@@ -233,9 +233,9 @@ class _PeerPort(_Port):
                 reception.lost()
             with contextlib.suppress(asyncio.CancelledError):
                 await reception.task
-            # The thread takes its jobs in order: behind this one, everything is cleaned up.
+            # The worker runs jobs in order, so cleanup is complete when this one returns.
             await self._worker.run(lambda: None)
-            assert not list(self._directory.iterdir()), "a file is left"
+            assert not list(self._directory.iterdir()), "a temporary file was not removed"
         await settle()
 
     async def close(self) -> None:
@@ -243,7 +243,7 @@ class _PeerPort(_Port):
 
 
 class _SnapshotPort(_PeerPort):
-    alike = False  # what comes behind the file finds a thread at work, or its work done
+    alike = False  # data after the file races with the worker thread
 
     def refusal(self, sock: FakeSocket) -> str:
         return "" if sock.written.endswith(wire.frame(Kind.RECEIVED, True, "")) else "not taken"
@@ -251,7 +251,7 @@ class _SnapshotPort(_PeerPort):
 
 @contextmanager
 def _on_loop(make: Callable[[Path], _Port]) -> Iterator[Feed]:
-    """A connection for each input, which comes whole, and again in pieces."""
+    """Feeds each input twice on separate connections: in one chunk, then fragmented."""
     with TemporaryDirectory() as directory, asyncio.Runner() as runner:
 
         async def start() -> _Port:
@@ -286,7 +286,7 @@ def _on_loop(make: Callable[[Path], _Port]) -> Iterator[Feed]:
 
 
 class _Caller:
-    """Whom a connection belongs to that any server may answer."""
+    """A stub owner for an outgoing peer connection."""
 
     def __init__(self) -> None:
         self.sent_bytes = Metrics().peer_sent_bytes.labels("2")
@@ -299,7 +299,7 @@ class _Caller:
 
 
 class _Answers(Lane):
-    """The dialling side of a peer connection."""
+    """The dialing side of a peer connection."""
 
     def __init__(self) -> None:
         super().__init__(_Caller(), Window())
@@ -323,11 +323,11 @@ def _calls() -> list[bytes]:
     ]
 
 
-# ---- snapshots on the way -----------------------------------------------------------------------
+# ---- Snapshot transfer ----
 
 
 def _transfer() -> bytes:
-    """Everything that a sender of a snapshot says."""
+    """Returns all bytes that the sender of a snapshot writes."""
     with TemporaryDirectory() as directory:
         header = SnapshotHeader(
             _META.index, _META.term, _META.conf, _CLUSTER, EngineInfo("lmdb", "0.9", 4096)
@@ -346,7 +346,7 @@ def _transfer() -> bytes:
     )
 
 
-# ---- answers of the leader ----------------------------------------------------------------------
+# ---- RPCs to the leader ----
 
 
 async def _renew(question: Any) -> Any:
@@ -362,7 +362,8 @@ async def _hash(question: Any) -> Any:
 
 
 def _feed_question(data: bytes) -> None:
-    """A question of a peer, to handlers that read it as the node's do; each wants another kind."""
+    """Passes a peer request to three handlers that parse different argument types, as the node
+    does."""
     refusals = []
     for handler in (_renew, _times, _hash):
         answer = _run(member_calls.answer_call(handler, data))
@@ -379,7 +380,7 @@ def _feed_answer(data: bytes) -> None:
 
 
 def _run(coroutine: Any) -> Any:
-    """A coroutine that never waits."""
+    """Runs a coroutine that must not suspend."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
@@ -457,7 +458,7 @@ TARGETS = (
         cost=40,
     ),
     Target(
-        "peer question",
+        "peer request",
         plain(_feed_question),
         (EtcdError,),
         lambda: [msgpack.packb(each) for each in ([1, 2**63 - 1], [], [7, True], [7, False])],

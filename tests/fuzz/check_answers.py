@@ -1,4 +1,4 @@
-"""Targets: what a program answers when its health is asked for by gRPC."""
+"""Fuzz target for responses to gRPC health checks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _opened() -> Iterator[Feed]:
 
 TARGETS = (
     Target(
-        "answer to a gRPC check",
+        "gRPC health check response",
         _opened,
         (NotGrpc, Refused),
         lambda: [answer for answer, _ in ANSWERS],

@@ -1,4 +1,5 @@
-"""Targets: what a hostile server answers to our client, and what our commands print of it."""
+"""Fuzz targets for the client's handling of malicious responses, and for the CLI's output of
+them."""
 
 from __future__ import annotations
 
@@ -75,11 +76,11 @@ _ANSWERS: dict[str, Any] = {
     "defragment": pb.DefragmentResponse(header=_HEADER),
     "authenticate": pb.AuthenticateResponse(header=_HEADER, token="t"),
 }
-"""A good answer to each kind of call, as the printers call them."""
+"""A valid response for each RPC, keyed by the name that the printers use."""
 
 
 def _calls() -> dict[str, list[Unary[Any]]]:
-    """The client's calls by what they are answered with."""
+    """Returns the client's operations, grouped by response type."""
     txn = Txn().then(Put("k", "v"), Get("k"))
     return {
         "get": [operations.get("k"), operations.range("k", prefix=True), leader("e")],
@@ -114,11 +115,11 @@ _IN_WORDS: dict[str, dict[str, Any]] = {
     "member_update": {"member_id": 1},
     "member_promote": {"member_id": 1},
 }
-"""What the simple form says besides the answer."""
+"""Extra arguments that the `simple` output format needs."""
 
 
 def _answer(kind: str) -> Feed:
-    """An answer's bytes to the values that the caller gets, and to every form of output."""
+    """Returns a feed that converts a response to client values and prints it in every format."""
     message = type(_ANSWERS[kind])
     calls = _calls().get(kind, [])
 
@@ -142,11 +143,11 @@ def _show(printer: Printer, kind: str, answer: Any) -> None:
         printer.show(kind, answer, **details)
 
 
-# ---- streams ------------------------------------------------------------------------------------
+# ---- Streams ----
 
 
 def _split(data: bytes) -> list[bytes]:
-    """The messages of a stream: a mark between them that no seed has inside."""
+    """Splits an input into stream messages at a separator that no seed contains."""
     return data.split(b"\xfe\xfd")
 
 
@@ -155,7 +156,7 @@ def _joined(*messages: Any) -> bytes:
 
 
 def _feed_watch(data: bytes) -> None:
-    """A watch's stream; a response that goes back must never reach the reader."""
+    """Feeds a watch stream and checks that events with earlier revisions are never delivered."""
     cursor = WatchCursor(pb.WatchCreateRequest(key=b"k", start_revision=4))
     cursor.open_request()
     last = 0
@@ -212,11 +213,11 @@ def _feed_keep_alive(data: bytes) -> None:
         schedule.expired(100.0 * number + 50)
 
 
-# ---- procedures of several calls ----------------------------------------------------------------
+# ---- Operations with several RPCs ----
 
 
 def _feed_recipes(data: bytes) -> None:
-    """Locks, elections and maintenance with these answers, over and over, to their steps."""
+    """Runs lock, election and maintenance recipes, cycling through the input's responses."""
     pieces = _split(data)
     programs: Sequence[Callable[[], Any]] = (
         lambda: claim("lock", 7),
@@ -232,7 +233,7 @@ def _feed_recipes(data: bytes) -> None:
 
 
 def _holders() -> list[Callable[[], Any]]:
-    """Recipes on a lease that is there already, each new every time."""
+    """Returns factories for recipes that use an existing lease."""
 
     def clock() -> float:
         return 0.0
@@ -296,9 +297,9 @@ def _recipe_seeds() -> list[bytes]:
 
 
 def _feed_status(data: bytes) -> None:
-    """A code and a message, as the end of any call has them."""
+    """Converts a gRPC status code and message to an exception."""
     if not data:
-        return  # the call has ended well
+        return  # status OK
     error = from_status(data[0] % 16 + 1, data[1:].decode("utf-8", "replace"), write=True)
     raise error
 
@@ -344,7 +345,7 @@ TARGETS = (
     ),
     _stream("recipes", _feed_recipes, _recipe_seeds, pb.TxnResponse),
     Target(
-        "status of a call",
+        "RPC status",
         plain(_feed_status),
         (KvError,),
         lambda: [b"\x0eetcdserver: no leader", b"\x02raft proposal dropped", b"\0", b"\x0bx"],

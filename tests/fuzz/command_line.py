@@ -1,4 +1,4 @@
-"""Targets: command lines, the text of transactions, golden scripts, and `kvstore check`."""
+"""Fuzz targets for command lines, transaction text, golden scripts and `kvstore check`."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ from tests.golden import runner
 
 __all__ = ("TARGETS",)
 
-# ---- commands -----------------------------------------------------------------------------------
+# ---- Commands ----
 
 _NOT_RUN = ("serve", "local", "snapshot", "check", "make-mirror")
-"""They start servers, write or read files that they are told, or wait: only read, not run."""
-_UNREACHABLE = "nobody is there"
+"""Commands that are only parsed, because they start servers, access arbitrary files or block."""
+_UNREACHABLE = "server is unreachable"
 
 
 class _NoClient:
-    """Stands in for the client: every call gets so far that its request is made, and fails."""
+    """A fake client that serializes each request and then raises a connection error."""
 
     def call(self, operation: Any, **_options: Any) -> NoReturn:
         operation.request.SerializeToString()
@@ -62,7 +62,7 @@ class _NoClient:
 
 @contextmanager
 def _commands() -> Iterator[Feed]:
-    """A command line a line a word, an empty line, and standard input."""
+    """Runs the CLI. An input has one argument per line, an empty line, and then standard input."""
     before = signal.getsignal(signal.SIGINT)
     terminal = CliRunner()
     with patch.object(Session, "connect", lambda *_a, **_k: _NoClient()):
@@ -85,7 +85,7 @@ def _commands() -> Iterator[Feed]:
 
 
 def _only_read(argv: list[str]) -> None:
-    """As far as the arguments go; a wrong one is a usage error."""
+    """Parses the arguments without running the command. Invalid ones must cause a usage error."""
     with ExitStack() as stack:
         stack.enter_context(patch("sys.stdout", io.StringIO()))
         try:
@@ -154,11 +154,11 @@ _COMMAND_WORDS = (
 )
 
 
-# ---- the text of transactions -------------------------------------------------------------------
+# ---- Transaction text ----
 
 
 def _feed_txn_text(data: bytes) -> None:
-    """Conditions, an empty line, operations: to the request that would be sent."""
+    """Builds a transaction request from comparisons and operations separated by an empty line."""
     conditions, _, operations = os.fsdecode(data).partition("\n\n")
     request = Txn().when(*map(parse_compare, filter(None, conditions.split("\n"))))
     for line in operations.split("\n"):
@@ -214,11 +214,11 @@ _TXN_WORDS = (
 )
 
 
-# ---- golden scripts -----------------------------------------------------------------------------
+# ---- Golden scripts ----
 
 
 def _feed_golden(data: bytes) -> None:
-    """What was rendered is read again as it was, if it is what people write."""
+    """Checks that a well-formed script survives a render and parse round trip."""
     blocks = runner.parse(data.decode("utf-8", "replace"))
     lines = [line for block in blocks for line in block.comments + block.commands + block.expected]
     sound = all(block.commands for block in blocks) and all(map(str.strip, lines))
@@ -234,7 +234,8 @@ _SEPARATOR = b"\nPART "
 
 @contextmanager
 def _checked_directory() -> Iterator[Feed]:
-    """Files of a data directory; whatever they hold, the check says what is wrong with them."""
+    """Checks a data directory with arbitrary file contents. Corruption must be reported, not
+    raised."""
     with TemporaryDirectory() as name:
         directory = Path(name)
         layout = Layout(directory)
@@ -263,7 +264,7 @@ def _checked_directory() -> Iterator[Feed]:
 
 
 def _directory_seeds() -> list[bytes]:
-    """A whole member's directory, and parts of it."""
+    """Returns a complete data directory and subsets of its files."""
     with TemporaryDirectory() as name:
         layout = Layout(Path(name))
         disk = OsDisk(sync=False)
@@ -303,13 +304,13 @@ TARGETS = (
         cost=20,
     ),
     Target(
-        "text of a transaction",
+        "transaction text",
         plain(_feed_txn_text),
         (CliError,),
         lambda: [text.encode() for text in _TXN_TEXTS],
         _TXN_WORDS,
         label=_label,
-        time_s=5.0,  # thousands of lines, and click takes 0.15 ms for each
+        time_s=5.0,  # inputs have thousands of lines, and click takes 0.15 ms per line
         cost=4,
     ),
     Target(

@@ -1,4 +1,4 @@
-"""Targets: what clients of Consul send that has a language or a shape of its own."""
+"""Fuzz targets for the Consul API's filter expressions and structured request bodies."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _ROW = {
 
 
 def _filter(data: bytes) -> None:
-    """A filter that is taken says yes or no, and the opposite of its negation."""
+    """Checks that a valid filter and its negation give opposite results."""
     text = data.decode("utf-8", "replace")
     test = read_filter(text, HEALTH_SERVICE)
     if test is None:
@@ -55,7 +55,8 @@ def _filter(data: bytes) -> None:
 
 
 def _register(data: bytes) -> None:
-    """What is taken is stored, comes back as it was written, and can be told to be well."""
+    """Checks that an accepted registration round-trips through storage and accepts a health
+    update."""
     body = read(AGENT_SERVICE, json_of(data))
     name = body.get("Name", "")
     id_ = body.get("ID") or name
@@ -87,7 +88,7 @@ def _object(data: bytes) -> dict[str, Any]:
 
 
 def _transaction(data: bytes) -> None:
-    """What is taken is worked out, and makes a transaction of the store or a list of reasons."""
+    """Checks that accepted operations produce either a store transaction or a list of errors."""
     everything = read_operations(json_of(data))
     _objects([each for each in everything if isinstance(each, ObjectOperation)])
     operations = [each for each in everything if isinstance(each, Operation)]
@@ -115,14 +116,14 @@ def _objects(operations: list[ObjectOperation]) -> None:
 
 
 def _session(data: bytes) -> None:
-    """A session that is taken comes back as it was stored."""
+    """Checks that an accepted session round-trips through storage."""
     told = {name.lower(): value for name, value in _object(data).items()}
     session = read_session(told, "n1")
     assert Session.read(session.stored()) == session
 
 
 def _query(data: bytes) -> None:
-    """A query that is taken comes back as it was stored, and can be asked for by its name."""
+    """Checks that an accepted query round-trips through storage and can be found by name."""
     query = {"ID": "1", **read_query(_object(data))}
     assert stored_query(json.dumps(query).encode()) == query
     assert chosen([query], query["Name"]) is not None
@@ -201,7 +202,7 @@ _SERVICES = (
 
 TARGETS = (
     Target(
-        name="Consul's filter expressions",
+        name="Consul filter expression",
         open=plain(_filter),
         declared=(Refusal,),
         seeds=lambda: [text.encode() for text in _FILTERS],
@@ -212,7 +213,7 @@ TARGETS = (
         ),
     ),
     Target(
-        name="a service for Consul's agent",
+        name="Consul service registration",
         open=plain(_register),
         declared=(Refusal, Invalid),
         seeds=lambda: [json.dumps(body).encode() for body in _SERVICES],
@@ -224,7 +225,7 @@ TARGETS = (
         ),
     ),
     Target(
-        name="a transaction of Consul's keys",
+        name="Consul transaction",
         open=plain(_transaction),
         declared=(Refusal,),
         seeds=lambda: [json.dumps(body).encode() for body in _OPERATIONS],
@@ -234,7 +235,7 @@ TARGETS = (
         ),
     ),
     Target(
-        name="a session of Consul's",
+        name="Consul session",
         open=plain(_session),
         declared=(Refusal,),
         seeds=lambda: [json.dumps(body).encode() for body in _SESSIONS],
@@ -250,7 +251,7 @@ TARGETS = (
         ),
     ),
     Target(
-        name="a prepared query",
+        name="Consul prepared query",
         open=plain(_query),
         declared=(Refusal,),
         seeds=lambda: [json.dumps(body).encode() for body in _QUERIES],

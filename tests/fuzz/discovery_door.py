@@ -1,4 +1,4 @@
-"""Targets: what proxies and gRPC programs say on a discovery stream."""
+"""Fuzz targets for xDS requests from proxies and proxyless gRPC clients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _KINDS = [str(kind) for kind in ResourceType]
 
 
 def _feed(whole: bool) -> Feed:
-    """One client: requests behind each other, each with its length in front, and all answers."""
+    """Returns a feed that sends length-prefixed requests on one stream and reads all responses."""
 
     def feed(data: bytes) -> None:
         from kvstore.doors.xds.cache import ResourceCache
@@ -45,7 +45,7 @@ def _feed(whole: bool) -> Feed:
                 cache.work()
             stream.take(64, 1 << 20)
         if stream.client is None:
-            raise Refused("nothing was said")
+            raise Refused("no response")
         stream.close()
         assert len(cache) == 0
 
@@ -79,7 +79,7 @@ _IS_INSTALLED = find_spec("envoy") is not None and find_spec("envoy.config") is 
 
 TARGETS = tuple(
     Target(
-        f"discovery requests, {'whole' if whole else 'delta'}",
+        f"xDS requests, {'sotw' if whole else 'delta'}",
         plain(_feed(whole)),
         (EtcdError, Refused),
         lambda whole=whole: _seeds(whole),  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""Targets: the DNS port, over UDP and TCP, and the names that are asked for."""
+"""Fuzz targets for DNS over UDP and TCP, and for query names."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _desk() -> Desk:
 
 
 def _check(question: bytes, answer: bytes, most: int) -> None:
-    """An answer is a message that anybody can read, to this question, and not too long."""
+    """Checks that a response is well-formed, has the query's ID and is within the size limit."""
     assert len(answer) <= most
     assert answer[:2] == question[:2]
     assert answer[2] & 0x80
@@ -53,10 +53,9 @@ def _udp() -> Iterator[Feed]:
 
     def feed(data: bytes) -> None:
         answer, again = desk.send(data), desk.send(data)
-        # The second one comes from the cache, and begins with another record: where it is cut it
-        # may hold fewer of them.
+        # The second response is cached and rotated, so it may hold fewer records after truncation.
         assert (answer or b"")[:2] == (again or b"")[:2]
-        assert (answer or b"")[3:6] == (again or b"")[3:6], "rcode and count of questions"
+        assert (answer or b"")[3:6] == (again or b"")[3:6], "rcode or QDCOUNT differs"
         if answer is None:
             assert len(data) < 12 or data[2] & 0x80
             raise Refused("silence")
@@ -108,17 +107,17 @@ def _split(written: bytes) -> list[bytes]:
 
 
 def _feed_readers(data: bytes) -> None:
-    """What the quick reader takes, dnspython takes too, and as the same."""
+    """Checks that the fast parser agrees with dnspython on every query that it accepts."""
     quick, full = read_plain(data), read_query(data)
     if quick is not None and not isinstance(full, Malformed):
         assert quick == full
     if full is None or isinstance(full, Malformed):
-        raise Refused("no question" if full is None else dns.rcode.to_text(full.rcode))
+        raise Refused("no query" if full is None else dns.rcode.to_text(full.rcode))
 
 
 @contextmanager
 def _names() -> Iterator[Feed]:
-    """Names as text, for every type in turn."""
+    """Queries the input as a name, once per record type."""
     desk = _desk()
     kinds = ("A", "AAAA", "SRV", "TXT", "PTR", "ANY", "SOA", "NS", "CNAME", "HTTPS")
 
@@ -189,7 +188,7 @@ def _said(error: Exception) -> str:
 
 
 TARGETS = (
-    Target("dns question", plain(_feed_readers), (Refused,), _messages, _WORDS, label=_said),
+    Target("dns query", plain(_feed_readers), (Refused,), _messages, _WORDS, label=_said),
     Target("dns over UDP", _udp, (Refused,), _messages, _WORDS, label=_said),
     Target("dns over TCP", _tcp, (Refused,), _framed, _WORDS, label=_said, cost=20),
     Target("dns names", _names, (Refused,), lambda: list(_NAMES), _LABEL_WORDS, label=_said),

@@ -1,4 +1,4 @@
-"""Runs a target over many inputs: every outcome is counted, time and memory are measured."""
+"""The fuzzing engine: runs a target on many inputs, counts outcomes, and limits time and memory."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ __all__ = ("Finding", "Tally", "campaign", "memory", "replay")
 
 ACCEPTED = "accepted"
 LEAST_INPUTS = 60
-"""A dear target gets so many in any case: fewer show but one side of it."""
+"""The minimum for expensive targets. Fewer inputs may not cover both acceptance and rejection."""
 _COLLECTED_AFTER = 500
-"""Inputs between two collections of garbage."""
+"""Number of inputs between garbage collections."""
 _HEADROOM_BYTES = 2 * 1024**3
-"""What the process may grow by during a campaign; more is a MemoryError, and so a finding."""
+"""How much the process may grow during a campaign. Exceeding it raises MemoryError and fails."""
 
 
 class Finding(AssertionError):  # noqa: N818
-    """An input that a target does not take as it should."""
+    """An input that the target handled incorrectly."""
 
     def __init__(self, target: Target, number: int, data: bytes, what: str) -> None:
         shown = data[:2000].hex() + ("…" if len(data) > 2000 else "")
@@ -41,12 +41,12 @@ class Finding(AssertionError):  # noqa: N818
 
 @dataclass
 class Tally:
-    """What became of a campaign's inputs."""
+    """The outcome counts of a campaign."""
 
     target: Target
     outcomes: Counter[str] = field(default_factory=Counter)
     slowest_s: float = 0.0
-    """Processor time of the slowest input."""
+    """CPU time of the slowest input."""
 
     @property
     def inputs(self) -> int:
@@ -57,13 +57,14 @@ class Tally:
         return self.outcomes[ACCEPTED]
 
     def line(self) -> str:
-        """One line of the report."""
+        """Returns a one-line summary."""
         parts = ", ".join(f"{name} {count}" for name, count in self.outcomes.most_common(8))
         return f"{self.target.name}: {self.inputs} inputs, {1e3 * self.slowest_s:.1f} ms; {parts}"
 
 
 def campaign(target: Target, inputs: int, *, seed: int = 1) -> Tally:
-    """Feeds `inputs` inputs (fewer to a dear target); raises Finding at the first bad outcome."""
+    """Feeds `inputs` inputs, or fewer to an expensive target. Raises `Finding` on the first
+    failure."""
     tally = Tally(target)
     count = max(inputs // target.cost, min(inputs, LEAST_INPUTS))
     with (
@@ -79,20 +80,21 @@ def campaign(target: Target, inputs: int, *, seed: int = 1) -> Tally:
             began = time.process_time()
             outcome = _feed(target, feed, number, data)
             if mistakes:
-                raise Finding(target, number, data, f"logged as a mistake: {mistakes[0]}")
+                raise Finding(target, number, data, f"exception was logged: {mistakes[0]}")
             took_s = time.process_time() - began
             tally.outcomes[outcome] += 1
             tally.slowest_s = max(tally.slowest_s, took_s)
             if took_s > target.time_s:
-                raise Finding(target, number, data, f"it took {took_s:.2f} s ({outcome})")
+                raise Finding(target, number, data, f"took {took_s:.2f} s ({outcome})")
     return tally
 
 
 def memory(target: Target, inputs: int, *, seed: int = 1) -> float:
-    """The most that one input made the target allocate, in MiB; raises Finding beyond its bound."""
+    """Returns the peak allocation of any input in MiB. Raises `Finding` above the target's
+    limit."""
     most = 0.0
     with alone(), _log_watched(), target.open() as feed, _bounded_memory():
-        # Once before: what is made once and kept (caches, imports) is not the input's.
+        # Warm up, so that caches and imports are not attributed to an input.
         for data in target.seeds():
             _feed(target, feed, 0, data)
         tracemalloc.start()
@@ -104,7 +106,7 @@ def memory(target: Target, inputs: int, *, seed: int = 1) -> float:
                 used_mib = (tracemalloc.get_traced_memory()[1] - before) / 1024**2
                 most = max(most, used_mib)
                 if used_mib > target.memory_mib:
-                    text = f"it took {used_mib:.0f} MiB ({outcome})"
+                    text = f"allocated {used_mib:.0f} MiB ({outcome})"
                     raise Finding(target, number, data, text)
         finally:
             tracemalloc.stop()
@@ -112,7 +114,7 @@ def memory(target: Target, inputs: int, *, seed: int = 1) -> float:
 
 
 def replay(target: Target, data: bytes) -> str:
-    """The outcome of one input, for regression tests."""
+    """Feeds one input and returns its outcome, for regression tests."""
     with alone(), _log_watched() as mistakes, target.open() as feed:
         outcome = _feed(target, feed, 0, data)
     assert not mistakes, mistakes
@@ -128,8 +130,7 @@ def _feed(target: Target, feed: object, number: int, data: bytes) -> str:
     try:
         feed(data)  # type: ignore[operator]
     except target.declared as error:
-        # Some errors are made once and live as long as the process: what raising has tied to them
-        # would grow from input to input.
+        # Some errors are singletons, whose traceback and context would grow with every input.
         error.__traceback__ = error.__context__ = error.__cause__ = None
         return target.label(error)
     except Finding:
@@ -141,7 +142,7 @@ def _feed(target: Target, feed: object, number: int, data: bytes) -> str:
 
 @contextmanager
 def _no_collection() -> Iterator[None]:
-    """A collection in the middle of an input would be counted as that input's time."""
+    """Disables garbage collection, which would otherwise count toward an input's CPU time."""
     gc.disable()
     try:
         yield
@@ -150,7 +151,7 @@ def _no_collection() -> Iterator[None]:
 
 
 class _Mistakes(logging.Handler):
-    """Collects what a server logs when something was raised that it has no answer for."""
+    """Collects the unexpected exceptions that a server logs."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -164,7 +165,7 @@ class _Mistakes(logging.Handler):
 
 @contextmanager
 def _log_watched() -> Iterator[list[str]]:
-    """The mistakes that are logged inside; everything else that is logged is dropped."""
+    """Yields a list that collects logged exceptions. All other log records are dropped."""
     handler = _Mistakes()
     root = logging.getLogger()
     before, root.handlers = root.handlers, [handler]
@@ -176,7 +177,7 @@ def _log_watched() -> Iterator[list[str]]:
 
 @contextmanager
 def _bounded_memory() -> Iterator[None]:
-    """A length that lies must not take the machine's memory with it."""
+    """Limits the address space, so that a forged length cannot exhaust the host's memory."""
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     with open("/proc/self/statm") as statm:
         now_bytes = int(statm.read().split()[0]) * resource.getpagesize()

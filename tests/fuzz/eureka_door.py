@@ -1,4 +1,4 @@
-"""Targets: Eureka's records, as JSON and as XML, into instances and back."""
+"""Fuzz targets for converting Eureka's JSON and XML records to instances and back."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _PLACES = ("instanceId", "hostName", "app", "ipAddr", "port", "securePort", "sta
 
 
 def _carried(read: Callable[[bytes], Mapping[str, Any]]) -> Feed:
-    """What is taken can be stored, and is written so that clients read the same in it."""
+    """Returns a feed that checks that accepted records round-trip through storage, JSON and XML."""
 
     def feed(data: bytes) -> None:
         instance = from_eureka(read(data))

@@ -1,4 +1,4 @@
-"""Targets: the client port, where HTTP/2 and HTTP/1 arrive, and the HTTP endpoints behind it."""
+"""Fuzz targets for HTTP/2 and HTTP/1 on the client port, and for the HTTP endpoints."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.doors.test_http import FakeNode
 __all__ = ("TARGETS",)
 
 _PIECES = 400
-"""A torn input comes byte by byte, or in this many pieces if it is longer."""
+"""Maximum number of fragments per input. Shorter inputs are sent byte by byte."""
 
 
 def _torn(data: bytes) -> list[bytes]:
@@ -50,7 +50,7 @@ class _CarefulReflection(Reflection):
 
 
 class _Careful(Methods):
-    """Methods that make no mistakes of their own, so that any that is logged is the server's."""
+    """Methods that never crash, so that any logged exception is a bug in the server."""
 
     def build(self) -> MethodTable:
         table = MethodTable()
@@ -135,9 +135,9 @@ _HTTP2_WORDS = (
 
 @contextmanager
 def _hpack() -> Iterator[Feed]:
-    """A header block, twice: the second time with what the first has left in the table.
+    """Decodes a header block twice, the second time with the dynamic table that the first left.
 
-    What another decoder makes of it, if it takes it, is the same.
+    If the reference decoder accepts the block, both decoders must return the same fields.
     """
 
     def feed(data: bytes) -> None:
@@ -167,7 +167,7 @@ _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3}) ")
 
 
 class _Doors:
-    """Ports of every kind; `connect` makes what serves one connection."""
+    """The servers behind the client port and the HTTP port."""
 
     async def start(self, *, with_http1: bool) -> None:
         metrics = Metrics()
@@ -210,8 +210,8 @@ def _http1(connect: Callable[[_Doors], Any], *, with_http1: bool = True) -> Any:
                 return found[1].decode()
 
             def feed(data: bytes) -> None:
-                # Garbage behind a request spoils it for aiohttp if both come in one piece, so the
-                # two may differ; neither may fail.
+                # aiohttp rejects a valid request if garbage follows in the same chunk, so the two
+                # statuses may differ. Neither may be an internal error.
                 for pieces in ([data], _torn(data)):
                     status = runner.run(once(pieces))
                     assert not status.startswith("5") or status in ("503", "505"), status

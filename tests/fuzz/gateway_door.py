@@ -1,4 +1,4 @@
-"""Targets: what gateways ask about calls, what members ask for them, and what is stored of keys."""
+"""Fuzz targets for gateway authorization checks, quota grant requests and stored API keys."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _grants(data: bytes) -> None:
 
 
 def _stored(data: bytes) -> None:
-    """Whatever stands under a key."""
+    """Feeds the input as the stored value of plans, clients and usage counters."""
     book = Book()
     for key in (plan_key("gold"), client_key("alice"), client_key("bob")):
         book.put(key, data)
@@ -81,7 +81,7 @@ def _stored(data: bytes) -> None:
 
 
 def _file(data: bytes) -> None:
-    """What somebody applies."""
+    """Parses the input as a file of plans and clients."""
     found = read_callers(data, "callers.yaml", lambda _where, name: name * 20)
     assert all(len(digest) == 32 for client in found.clients for digest in client.sha256)
 
@@ -98,14 +98,14 @@ clients:
 
 TARGETS = (
     Target(
-        "question of a gateway",
+        "gateway authorization check",
         plain(_check),
         (EtcdError, Refused),
         _questions,
         words=(b"x-api-key", _KEY, b"service", b"default/a"),
     ),
     Target(
-        "question of a member for calls",
+        "quota grant request",
         plain(_grants),
         (EtcdError, Refused),
         lambda: [msgpack.packb([[["alice", 3]], [["alice", [[60_000, 0]], 2]]])],

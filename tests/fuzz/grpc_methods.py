@@ -1,4 +1,4 @@
-"""Targets: every gRPC method of a member, from the bytes of its request to its answer."""
+"""Fuzz targets for every gRPC method, from the request bytes to the response."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ __all__ = ("TARGETS", "nested", "request_class", "requests", "serve")
 
 Patience = Callable[[], Coroutine[Any, Any, None]]
 _FRESH_EVERY = 400
-"""So many inputs go to one node, which gathers keys and leases; then comes a new one."""
+"""Number of inputs after which the node is replaced, because it accumulates keys and leases."""
 _ANSWER_BYTES_MAX = 8 * 1024**2
 _LEASE = 7
 _UNREADABLE = ("grpc: error unmarshalling request", "grpc: failed to unmarshal")
-"""How etcd answers bytes that are no such message: the only answers with the code INTERNAL."""
+"""etcd's messages for undecodable requests. No other response may have the code INTERNAL."""
 
 
 class _Call(Call):
-    """A call whose transport is the test."""
+    """A call that records its outcome instead of sending it."""
 
     def __init__(self, payload: bytes) -> None:
         super().__init__(payload, {}, "unix:", None)
@@ -63,7 +63,7 @@ class _Call(Call):
 
 
 class _Outlet:
-    """A stream whose transport is the test."""
+    """A stream writer that records only how the stream finished."""
 
     metadata: Mapping[str, str | bytes] = {}
     peer = "unix:"
@@ -84,10 +84,10 @@ class _Outlet:
 
 
 async def serve(method: Method, data: bytes, patience: Patience) -> None:
-    """One call with this request, up to its end, or `patience`: then the client leaves.
+    """Runs one RPC until it finishes, or cancels it when `patience` returns.
 
-    Raises the EtcdError that the client would be told. None may be INTERNAL, which is what a
-    handler's mistake is, but for a request that cannot be decoded.
+    Raises the EtcdError that the client would receive. INTERNAL indicates a bug in the handler, so
+    it is allowed only for undecodable requests.
     """
     try:
         if isinstance(method, UnaryMethod):
@@ -110,7 +110,7 @@ async def _unary(method: UnaryMethod, data: bytes, patience: Patience) -> None:
         task = asyncio.ensure_future(answer)
         await _until(task, patience)
         if not task.done():
-            # A lock that somebody holds, a leader who is still to come: the client leaves.
+            # The RPC is blocked, for example on a held lock or an election. Cancel it.
             task.cancel()
             await asyncio.wait((task,))
         if not task.cancelled():
@@ -123,7 +123,7 @@ async def _unary(method: UnaryMethod, data: bytes, patience: Patience) -> None:
 
 
 async def _until(task: asyncio.Future[Any], patience: Patience) -> None:
-    """Waits for either."""
+    """Waits until the task finishes or the timeout expires."""
     waiting = asyncio.ensure_future(patience())
     await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
@@ -203,7 +203,7 @@ async def _vault(directory: Path) -> Vault:
 
 
 def _populate(node: LocalNode, vault: Vault) -> None:
-    """Keys, a lease, some history: what requests may refer to."""
+    """Creates keys, a lease and some history for requests to refer to."""
 
     def write(kind: int, request: Any) -> None:
         node.write(kind, request.SerializeToString(), lambda _answer, error: _no(error))
@@ -233,7 +233,7 @@ def _no(error: EtcdError | None) -> None:
     assert error is None, error
 
 
-# ---- requests -----------------------------------------------------------------------------------
+# ---- Requests ----
 
 _AUTH = "/etcdserverpb.Auth/"
 _Range = rpc_pb2.RangeRequest
@@ -257,7 +257,7 @@ def _txn() -> rpc_pb2.TxnRequest:
 
 
 def nested(levels: int, last: bytes = b"") -> bytes:
-    """The bytes of a transaction in a transaction …; `last` is the innermost one."""
+    """Returns an encoded transaction nested `levels` deep, with `last` as the innermost one."""
     for _ in range(levels):
         last = length_delimited(2, length_delimited(4, last)) if len(last) < 2**27 else last
     return last
@@ -268,7 +268,7 @@ def _watch(**fields: Any) -> rpc_pb2.WatchRequest:
 
 
 def requests() -> dict[str, Sequence[Any]]:
-    """Well-formed requests by method; bytes count as they stand."""
+    """Returns well-formed requests by method. Values of type bytes are already encoded."""
     read_only = rpc_pb2.TxnRequest()
     read_only.success.add().request_range.key = b"k2"
     leader = v3election_pb2.LeaderKey(name=b"e", key=b"e/7", rev=3, lease=_LEASE)
@@ -396,14 +396,14 @@ _NEVER_ACCEPT = (
 
 
 def request_class(method: Method) -> Any:
-    """What the method's requests are; the message of reflection for the older name of it, too."""
+    """Returns the method's request class. Reflection v1alpha uses the v1 messages."""
     service = method.service.replace("v1alpha", "v1")
     found = pool.Default().FindServiceByName(service).methods_by_name[method.name]
     return message_factory.GetMessageClass(found.input_type)
 
 
 _COSTS = {"/etcdserverpb.KV/Txn": 1, "/etcdserverpb.KV/Range": 1, "/etcdserverpb.Watch/Watch": 1}
-"""What has many fields gets more inputs; what has one code for all, fewer."""
+"""Methods with many fields get more inputs than those that share their code."""
 
 
 def _target(method: Method, requests: Mapping[str, Sequence[Any]]) -> Target:
@@ -424,7 +424,8 @@ def _target(method: Method, requests: Mapping[str, Sequence[Any]]) -> Target:
 
 
 def _every_method() -> list[Method]:
-    """As the member's own table has them, so that none can be forgotten."""
+    """Returns all methods in the server's method table, so that new ones are fuzzed
+    automatically."""
 
     async def methods() -> list[Method]:
         return list(build_api(LocalNode()).table)

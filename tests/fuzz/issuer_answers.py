@@ -1,4 +1,4 @@
-"""Targets: what the issuer of tokens answers when it is asked for its keys."""
+"""Fuzz targets for a token issuer's discovery document and JWKS."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _KEYS = b'{"keys": [{"kty": "RSA", "n": "AQAB", "e": "AQAB"}, {"kty": "oct", "k"
 
 TARGETS = (
     Target(
-        "configuration of an issuer",
+        "issuer discovery document",
         plain(lambda data: place_of_keys(_ISSUER, data)),
         (Unknown,),
         lambda: [_CONFIGURATION],
         (b'"issuer"', b'"jwks_uri"', b"https://", b"http://", b"null"),
     ),
     Target(
-        "keys of an issuer",
+        "issuer JWKS",
         plain(lambda data: public_keys("https://a.b/keys", data)),
         (Unknown,),
         lambda: [_KEYS],

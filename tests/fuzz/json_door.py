@@ -1,4 +1,4 @@
-"""Targets: the JSON API's way from text to messages and back."""
+"""Fuzz targets for the JSON API's conversion between JSON and protobuf messages."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _KINDS = (
 
 
 def _read(data: bytes) -> None:
-    """What is read is written so that it is read again; where protobuf's reader takes a text, too,
-    it finds the same in it."""
+    """Checks that accepted input round-trips, and that protobuf's parser agrees if it accepts it
+    too."""
     refusals = []
     for kind in _KINDS:
         try:
@@ -50,7 +50,7 @@ def _read(data: bytes) -> None:
 
 
 def _cut(data: bytes) -> None:
-    """A stream is cut into the same objects however it arrives."""
+    """Checks that a stream splits into the same objects regardless of fragmentation."""
     whole = Splitter(1000)
     objects = list(whole.feed(data))
     whole.end()

@@ -1,4 +1,4 @@
-"""Targets: the mesh's documents, in files that people write and as they are stored."""
+"""Fuzz targets for mesh resources, in manifests and in their stored form."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ("TARGETS", "WORDS")
 
 
 def _feed_file(data: bytes) -> None:
-    """What is read can be stored, comes back equal, and can be looked at with the others."""
+    """Checks that accepted resources round-trip through storage and can be linted and explained."""
     found = read(data, "f")
     for each in found.documents:
         again = decode(each.key, encode(each))
@@ -150,12 +150,12 @@ TARGETS = (
         (Refused,),
         lambda: [text.encode() for text in _FILES],
         WORDS,
-        time_s=5.0,  # PyYAML looks a thousand signs ahead, once for each bracket that is open
+        time_s=5.0,  # PyYAML looks ahead 1,000 characters for each open bracket
         memory_mib=64,
         cost=10,
     ),
     Target(
-        "stored mesh documents",
+        "stored mesh resources",
         plain(_feed_stored),
         (Invalid,),
         lambda: [*_STORED, json.dumps({"kind": "VirtualService"}).encode()],

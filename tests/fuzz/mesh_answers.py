@@ -1,6 +1,7 @@
-"""Targets: what proxies are told, whatever stands in documents, and whatever they say they are.
+"""Fuzz targets for xDS translation, with arbitrary mesh resources and node metadata.
 
-A document that was accepted never makes a resource fail: it would take all others with it.
+An accepted mesh resource must never make translation fail, because that would affect all other
+resources.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _FIELDS = Path(__file__).parents[1] / "compat" / "every_field.yaml"
 
 
 def _feed_documents(data: bytes) -> None:
-    """All that a sidecar, a gateway and a gRPC program may ask for is made of them."""
+    """Generates all xDS resources that a sidecar, a gateway and a proxyless gRPC client can
+    request."""
     from kvstore.mesh.envoy.askers import asker_of_node
     from kvstore.mesh.envoy.resources import ResourceType
     from kvstore.mesh.envoy.translation import Translation
@@ -58,7 +60,7 @@ def _feed_documents(data: bytes) -> None:
 
 
 def _feed_asker(data: bytes) -> None:
-    """A node, and a name that it asks for in all ways."""
+    """Requests a resource name as every type, for a client with the given node metadata."""
     from kvstore.mesh.envoy.askers import Dialect, asker_of_node
     from kvstore.mesh.envoy.resources import ResourceType
     from kvstore.mesh.envoy.translation import Translation
@@ -112,7 +114,7 @@ _IS_INSTALLED = find_spec("envoy") is not None and find_spec("envoy.config") is 
 TARGETS = (
     (
         Target(
-            "what mesh documents make",
+            "mesh resource translation",
             plain(_feed_documents),
             (Refused,),
             lambda: [each.encode() for each in _FIELDS.read_text().split("---\n")],
@@ -122,7 +124,7 @@ TARGETS = (
             cost=60,
         ),
         Target(
-            "who asks for mesh resources",
+            "xDS node metadata",
             plain(_feed_asker),
             (Refused, Invalid),
             lambda: [f"{name}\n{json.dumps(_NODE)}".encode() for name in _NAMES],

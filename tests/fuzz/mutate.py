@@ -1,8 +1,8 @@
-"""Inputs from seeds: the same for the same number, whatever the machine or the Python.
+"""Generates inputs from seeds, deterministically across hosts and Python versions.
 
-Half of what is wrong with bytes is wrong in one place: a flipped bit, a length that lies, an end
-that is missing. So most inputs are a seed with one to four such changes; some are a format's
-words in any order; some are one piece a thousand times, which is what deep nesting looks like.
+Many defects are local, such as a flipped bit, a wrong length or a truncation, so most inputs are a
+seed with one to four such mutations. Others are random sequences of the format's tokens, or repeat
+one fragment many times to produce deep nesting.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _Change = Callable[[bytes], bytes]
 
 
 class Mutator:
-    """Makes inputs for one target."""
+    """An input generator for one target."""
 
     def __init__(
         self,
@@ -70,7 +70,8 @@ class Mutator:
         ]
 
     def inputs(self, count: int) -> Iterator[bytes]:
-        """`count` inputs: the seeds themselves first, then their ends, then anything."""
+        """Yields `count` inputs: the seeds, then truncated and extended seeds, then random
+        mutations."""
         given = 0
         for data in self._planned():
             if given == count:
@@ -105,7 +106,7 @@ class Mutator:
             return self._mend(data)
         return data
 
-    # The changes
+    # Mutations
 
     def _at(self, data: bytes) -> int:
         return self._prng.below(len(data) + 1)
@@ -146,7 +147,7 @@ class Mutator:
         return data[:at] + word + data[at + self._prng.pick((0, 0, len(word))) :]
 
     def _length(self, data: bytes) -> bytes:
-        """Overwrites what may be a length with one that lies: big, huge, off by one."""
+        """Overwrites a possible length field with a boundary value or an off-by-one value."""
         size = self._prng.pick((1, 2, 4, 8))
         if len(data) < size:
             return data
@@ -160,7 +161,8 @@ class Mutator:
         return data + bytes(self._prng.below(256) for _ in range(1 + self._prng.below(8)))
 
     def _repeat(self, data: bytes) -> bytes:
-        """One piece many times: nesting, if the piece opens something."""
+        """Repeats one fragment many times, which produces deep nesting if it is an opening
+        token."""
         start, end = self._range(data)
         piece = self._prng.pick((data[start:end][:8], self._prng.pick(self._words)))
         times = min(self._prng.pick(_REPEATS), INPUT_BYTES_MAX // (len(piece) + 1))

@@ -1,4 +1,4 @@
-"""Targets: what a member reads back from its disk."""
+"""Fuzz targets for the files that a member reads from disk."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def _put(disk: Disk, path: Path, data: bytes) -> None:
     disk.create(path).write_at(0, data)
 
 
-# ---- the log ------------------------------------------------------------------------------------
+# ---- Write-ahead log ----
 
 
 def _entry(index: int, data: bytes = b"data") -> Entry:
@@ -75,7 +75,7 @@ def _entry(index: int, data: bytes = b"data") -> Entry:
 
 
 def _log(*batches: tuple[HardState | None, list[Entry]]) -> bytes:
-    """A log's segments, one behind the other."""
+    """Returns the concatenated segments of a log with the given batches."""
     disk = FakeDisk()
     wal = Wal.create(disk, _DIRECTORY, WalIdentity(1, 2), segment_bytes=_SEGMENT_BYTES)
     for hard_state, entries in batches:
@@ -91,7 +91,8 @@ def _log_seeds() -> list[bytes]:
 
 
 def _feed_log(data: bytes) -> None:
-    """All of it is one segment or two; what opens must open again in the same way, and clean."""
+    """Opens the input as one or two segments. Reopening must give the same state and no torn
+    tail."""
     disk = FakeDisk()
     _put(disk, _DIRECTORY / segment_name(1, 1), data[:_SEGMENT_BYTES])
     if len(data) > _SEGMENT_BYTES:
@@ -107,7 +108,7 @@ def _feed_log(data: bytes) -> None:
 
 
 def _mend_log(data: bytes) -> bytes:
-    """Puts every checksum right, in as far as the bytes still look like a log."""
+    """Recomputes all checksums in the parts of the input that still have the log's structure."""
     return _mend_segment(data[:_SEGMENT_BYTES]) + _mend_segment(data[_SEGMENT_BYTES:])
 
 
@@ -127,7 +128,7 @@ def _mend_segment(data: bytes) -> bytes:
 
 
 def _claims_much(body: bytes) -> bool:
-    """A header that says a gigabyte, which a log may have: the last one is filled up with zeros."""
+    """Returns whether a header declares a valid but huge segment, which opening would zero-fill."""
     try:
         size_bytes = msgpack.unpackb(body)[4]
         return 1024**2 < size_bytes < 2 * 1024**3
@@ -151,7 +152,7 @@ def _mend_batch(mended: bytearray, at: int, seed: int, chain: int) -> int:
     return chain
 
 
-# ---- snapshots and backups ----------------------------------------------------------------------
+# ---- Snapshots and backups ----
 
 _FRAME = struct.Struct(">BII")
 
@@ -175,7 +176,7 @@ def _feed_snapshot(data: bytes) -> None:
     target = _DIRECTORY / "image"
     assert extract_to(disk, path, target) == header
     assert _read(disk, target) == b"".join(image(disk, path))
-    # As the file is read, so it is written.
+    # Writing the image again must produce the same header.
     with SnapshotWriter(disk, _DIRECTORY, header) as writer:
         writer.write(_read(disk, target))
         assert verify(disk, writer.finish()) == header
@@ -213,7 +214,7 @@ def _mend_backup(data: bytes) -> bytes:
     return _wrapped(_mend_snapshot(data[:-32]).rstrip(b"\0"))
 
 
-# ---- small files --------------------------------------------------------------------------------
+# ---- Small files ----
 
 
 def _feed_mark(data: bytes) -> None:
@@ -233,7 +234,7 @@ def _mend_mark(data: bytes) -> bytes:
     return _crc(data[4:]).to_bytes(4, "big") + data[4:]
 
 
-# ---- records of the store -----------------------------------------------------------------------
+# ---- Store records ----
 
 _TABLE = TableSpec("keys", long_keys=True)
 _KEYS = (b"k", b"k" * 400, b"k" * 401, b"k" * 900)
@@ -241,7 +242,7 @@ _KEYS = (b"k", b"k" * 400, b"k" * 401, b"k" * 900)
 
 @contextmanager
 def _stored_records() -> Iterator[Feed]:
-    """The input stands in the store's file where a record's sealed value should."""
+    """Writes the input to the store file as the raw, checksummed value of a record."""
     with TemporaryDirectory() as directory:
         store = LmdbStore(Path(directory) / "s", [_TABLE], map_bytes=1 << 20)
         raw: lmdb.Environment = store._env
@@ -271,7 +272,7 @@ def _mend_record(data: bytes) -> bytes:
 
 @contextmanager
 def _long_keys() -> Iterator[Feed]:
-    """The input is a list of keys; the store must give them back in order, up and down."""
+    """Stores the input as a list of keys and checks the scan order in both directions."""
     with TemporaryDirectory() as directory:
         store = LmdbStore(Path(directory) / "s", [_TABLE], map_bytes=1 << 26)
 
@@ -303,7 +304,7 @@ def _long_key_seeds() -> list[bytes]:
     return [b"|".join(_KEYS), b"a|" + b"a" * 1300 + b"|" + b"a" * 1299 + b"b", b"b\0|b\0\0|b"]
 
 
-# ---- commands -----------------------------------------------------------------------------------
+# ---- Commands ----
 
 
 _USERS: Final = AuthState(

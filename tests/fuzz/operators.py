@@ -1,4 +1,4 @@
-"""Targets: what operators write: flags, variables, the configuration file, URLs, values."""
+"""Fuzz targets for configuration: flags, environment variables, files, URLs and values."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ __all__ = ("TARGETS", "argv_of")
 
 
 def argv_of(data: bytes) -> list[str]:
-    """The lines as a command line, as the system hands it over: any bytes but zeros."""
+    """Converts lines to arguments as the OS would pass them: any bytes except NUL."""
     return [os.fsdecode(line) for line in data.replace(b"\0", b"").split(b"\n")]
 
 
@@ -39,7 +39,7 @@ def _text(data: bytes) -> str:
     return os.fsdecode(data.replace(b"\0", b""))
 
 
-# ---- flags and files ----------------------------------------------------------------------------
+# ---- Flags and files ----
 
 
 def _feed_flags(data: bytes) -> None:
@@ -65,7 +65,7 @@ def _config_file() -> Iterator[Feed]:
 
 @contextmanager
 def _local_layout() -> Iterator[Feed]:
-    """local.json, in which `kvstore local` keeps the ports of its members."""
+    """Feeds local.json, in which `kvstore local` stores its members' ports."""
     with TemporaryDirectory() as directory:
 
         def feed(data: bytes) -> None:
@@ -164,11 +164,11 @@ _YAML_WORDS = (
 )
 
 
-# ---- single values ------------------------------------------------------------------------------
+# ---- Single values ----
 
 
 def _feed_values(data: bytes) -> None:
-    """Accepted if it is a value of any kind."""
+    """Accepts the input if it is a valid boolean, integer or duration."""
     text, refusals = _text(data), 0
     for parse in (parse_bool, parse_int, parse_duration):
         try:
@@ -194,7 +194,7 @@ def _feed_cli_duration(data: bytes) -> None:
 
 
 def _feed_urls(data: bytes) -> None:
-    """Accepted if one of the two takes it."""
+    """Accepts the input if it is a valid listen URL or advertise URL."""
     text, refusals = _text(data), 0
     for read in (parse_listen, check_advertised):
         try:
@@ -257,7 +257,7 @@ TARGETS = (
         (UsageError,),
         lambda: _seeds(_YAML),
         (*_VALUE_WORDS, *_YAML_WORDS),
-        time_s=5.0,  # PyYAML looks a thousand signs ahead, once for each bracket that is open
+        time_s=5.0,  # PyYAML looks ahead 1,000 characters for each open bracket
         memory_mib=64,
         cost=10,
     ),
@@ -277,7 +277,7 @@ TARGETS = (
         _VALUE_WORDS,
     ),
     Target(
-        "durations of commands",
+        "CLI durations",
         plain(_feed_cli_duration),
         (Refused,),
         lambda: [b"5s", b"1m30s", b"300ms", b"0", b"1.5h"],

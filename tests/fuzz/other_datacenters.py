@@ -1,4 +1,4 @@
-"""Targets: what servers of other datacenters answer, as HTTP and as JSON."""
+"""Fuzz targets for HTTP and JSON responses from other datacenters."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _QUESTIONS = ("A", "AAAA", "SRV", "TXT", "ANY")
 
 
 def _feed_reply(data: bytes) -> None:
-    """In one piece and in many it is the same."""
+    """Checks that the parsed response does not depend on fragmentation."""
     whole = Reply()
     body = whole.feed(data)
     torn = Reply()
@@ -33,7 +33,7 @@ def _feed_reply(data: bytes) -> None:
 
 
 def _feed_instances(data: bytes) -> None:
-    """Whatever is taken can be answered."""
+    """Checks that all accepted instances can be served over DNS."""
     _answer_with(list(read_instances(data, SERVICE))[-1])
 
 
@@ -72,7 +72,7 @@ def _objects() -> list[bytes]:
 
 TARGETS = (
     Target(
-        "reply of another datacenter",
+        "remote datacenter response",
         plain(_feed_reply),
         (BadReply,),
         lambda: [data for data, _, _ in WHOLE.values()],
@@ -87,7 +87,7 @@ TARGETS = (
         ),
     ),
     Target(
-        "instances of another datacenter",
+        "remote datacenter instances",
         plain(_feed_instances),
         (ValueError,),
         _lists,
@@ -95,7 +95,7 @@ TARGETS = (
         cost=5,
     ),
     Target(
-        "answer to a prepared query",
+        "prepared query response",
         plain(_feed_found),
         (ValueError,),
         _objects,

@@ -1,4 +1,4 @@
-"""Targets: what clients of our own HTTP API send: parameters, and instances to be registered."""
+"""Fuzz targets for the web UI's HTTP API: query parameters and instance registrations."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _BY_NAME = {route.name: route for route in ROUTES}
 
 
 def _register(data: bytes) -> None:
-    """What is taken can be stored, and is the same when it is read."""
+    """Checks that an accepted instance round-trips through storage."""
     told = json.loads(data)
     if not isinstance(told, dict):
         raise Invalid("no object")
@@ -29,7 +29,7 @@ def _register(data: bytes) -> None:
 
 
 def _ask(data: bytes) -> None:
-    """Each parameter is of its kind."""
+    """Checks that each parsed query parameter has its declared type."""
     name, _, query = data.decode("latin-1").partition("?")
     route = _BY_NAME.get(name, _BY_NAME["keys"])
     kinds = {each.name: type(each.default) for each in route.params}
@@ -70,11 +70,11 @@ _QUERY_WORDS = (
 
 TARGETS = (
     Target(
-        "registration by http",
+        "HTTP registration",
         plain(_register),
         (Invalid, Problem, ValueError, RecursionError),
         lambda: [json.dumps(each).encode() for each in _INSTANCES],
         _INSTANCE_WORDS,
     ),
-    Target("query by http", plain(_ask), (Problem,), lambda: _QUERIES, _QUERY_WORDS),
+    Target("HTTP query parameters", plain(_ask), (Problem,), lambda: _QUERIES, _QUERY_WORDS),
 )

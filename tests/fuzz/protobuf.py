@@ -1,4 +1,4 @@
-"""Makes protobuf of bytes that nearly are: a mutated request should get behind the decoder."""
+"""Repairs mutated protobuf messages, so that they get past the decoder."""
 
 from __future__ import annotations
 
@@ -12,26 +12,27 @@ __all__ = ("WORDS", "mender", "unreadable")
 _DEPTH_MAX: Final = 60
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 _STRING, _MESSAGE = 9, 11
-"""Field types as descriptors number them."""
+"""Field type numbers in protobuf descriptors."""
 
 WORDS: Final = (
     *(b"\x08", b"\x10\x01", b"\x12\0", b"\x1a\0", b"\x22\0", b"\x80\x01", b"\xff", b"\0"),
     b"\x08" + b"\xff" * 9 + b"\x01",  # -1
     b"\x10" + b"\xff" * 8 + b"\x7f",  # the largest int64
-    b"\x18\x80\x80\x80\x80\x80\x80\x80\x80\x80\x01",  # the smallest
-    b"\x12\x02\x22\0",  # a transaction in a transaction
-    b"\x0b\x0c",  # a group, which proto3 has no more
+    b"\x18\x80\x80\x80\x80\x80\x80\x80\x80\x80\x01",  # the smallest int64
+    b"\x12\x02\x22\0",  # a nested transaction
+    b"\x0b\x0c",  # a group, which proto3 does not support
     b"\x0b" * 200,
 )
 
 
 def mender(message: Any) -> Callable[[bytes], bytes]:
-    """Rewrites bytes so that `message` (a class) can decode them, changing as little as it can."""
+    """Returns a function that makes bytes decodable by the class `message`, with minimal
+    changes."""
     return lambda data: b"".join(_fields(message.DESCRIPTOR, data, 0))
 
 
 def unreadable(message: Any, data: bytes) -> bool:
-    """Whether `message` cannot decode these bytes."""
+    """Returns whether `message` fails to decode the bytes."""
     try:
         message.FromString(data)
     except Exception:
@@ -40,7 +41,7 @@ def unreadable(message: Any, data: bytes) -> bool:
 
 
 def _fields(descriptor: Any, data: bytes, depth: int) -> Iterator[bytes]:
-    """The fields up to where there are none; lengths that lead too far are cut."""
+    """Yields the encoded fields up to the first invalid tag, truncating lengths that overrun."""
     at = 0
     while at < len(data):
         tag, at = _varint(data, at)
@@ -76,7 +77,7 @@ def _body(descriptor: Any, number: int, body: bytes, depth: int) -> bytes:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """A number of up to 64 bits and where it ends; what is not there is zero."""
+    """Returns a varint of up to 64 bits and its end offset. Missing bytes count as zero."""
     value = shift = 0
     while at < len(data) and shift < 70:
         byte = data[at]

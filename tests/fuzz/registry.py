@@ -1,4 +1,4 @@
-"""What a fuzz target is: a function of bytes, the errors it may raise, and what it may cost."""
+"""The definition of a fuzz target: its input function, allowed errors and resource limits."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ from dataclasses import dataclass
 __all__ = ("Feed", "Open", "Refused", "Target", "plain")
 
 Feed = Callable[[bytes], None]
-"""Takes one input: returns if it was accepted, raises a declared error if it was refused."""
+"""Processes one input. Returns if it is accepted, and raises a declared error if it is rejected."""
 
 Open = Callable[[], AbstractContextManager[Feed]]
-"""Sets up what a target needs (a loop, a node, a directory) for one campaign."""
+"""Sets up a target's event loop, node or directory for one campaign."""
 
 
 class Refused(Exception):  # noqa: N818 - an outcome, not a failure
-    """For targets that refuse by an answer and not by an error; the text says which."""
+    """A rejection by a target that returns an error response instead of raising."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One parser. Whatever it raises beyond `declared` is a bug that the campaign has found."""
+    """A parser under test. Any exception that is not in `declared` is a bug."""
 
     name: str
     open: Open
     declared: tuple[type[Exception], ...]
     seeds: Callable[[], Sequence[bytes]]
-    """Well-formed inputs (and a few that are not), from which the others are made."""
+    """Mostly well-formed inputs, from which the others are derived."""
     words: tuple[bytes, ...] = ()
-    """Pieces of the format that chance alone would not hit."""
+    """Tokens of the format that random mutation is unlikely to produce."""
     mend: Callable[[bytes], bytes] | None = None
-    """Makes the checksums of a mutated input right, so that what lies behind them is reached."""
+    """Repairs the checksums of a mutated input, so that it reaches the code after verification."""
     label: Callable[[Exception], str] = lambda error: type(error).__name__
-    """How refusals are counted apart."""
+    """Returns the category under which a rejection is counted."""
     time_s: float = 1.0
-    """Processor time that one input may take."""
+    """Maximum CPU time per input."""
     memory_mib: int = 32
-    """What one input may allocate at most, beside itself."""
+    """Maximum allocation per input, excluding the input itself."""
     cost: int = 1
-    """A dear target gets one input where the others get `cost`."""
+    """Relative cost of an input. The number of inputs is divided by it."""
     accepts: bool = True
-    """False: there is nothing here that this parser accepts."""
+    """Whether the target is expected to accept some inputs."""
     refuses: bool = True
-    """False: there is nothing that it refuses."""
+    """Whether the target is expected to reject some inputs."""
 
 
 def plain(function: Feed) -> Open:
-    """A target that needs nothing set up."""
+    """Wraps a feed that needs no setup."""
 
     @contextmanager
     def opened() -> Iterator[Feed]:

@@ -1,4 +1,4 @@
-"""A connection without a network: bytes go in by hand, what is written stays in a buffer."""
+"""An in-memory transport: tests inject incoming bytes and inspect the written ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ("FakeSocket", "settle")
 
 
 class FakeSocket(asyncio.Transport):
-    """What a protocol sees as its transport."""
+    """A fake transport for an asyncio protocol."""
 
     def __init__(self, protocol: Any) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
@@ -21,17 +21,17 @@ class FakeSocket(asyncio.Transport):
         protocol.connection_made(self)
 
     def feed(self, data: bytes) -> None:
-        """Bytes have come, unless the connection is over."""
+        """Delivers data to the protocol, unless the connection is closed."""
         if not self.is_closing() and not self._lost and data:
             self.protocol.data_received(data)
 
     def lose(self) -> None:
-        """The connection ends."""
+        """Reports the loss of the connection to the protocol."""
         if not self._lost:
             self._lost = True
             self.protocol.connection_lost(None)
 
-    # What the protocol calls
+    # Transport interface
 
     def write(self, data: Any) -> None:
         self.written += data
@@ -47,7 +47,7 @@ class FakeSocket(asyncio.Transport):
         return True
 
     def abort(self) -> None:
-        # Behind a `close` it says nothing: how much is still looked at depends on the pieces.
+        # Ignore an abort after `close`: how much more input is parsed depends on fragmentation.
         self.aborted = self.aborted or not self.closed
         self.closed = True
 
@@ -80,6 +80,6 @@ class FakeSocket(asyncio.Transport):
 
 
 async def settle(turns: int = 4) -> None:
-    """Lets the loop do what is ready."""
+    """Runs the event loop for a few iterations."""
     for _ in range(turns):
         await asyncio.sleep(0)

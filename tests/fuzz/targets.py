@@ -1,15 +1,13 @@
-"""Every parser and every request converter of the product, in one registry.
+"""The list of all fuzz targets, covering every parser and request converter.
 
-| where bytes come from | targets |
-|---|---|
-| the member's own disk | `on_disk`, `command_line` (`kvstore check`) |
-| other members | `between_members` |
-| clients | `grpc_methods`, `front_doors`, `whole_member`, and a door for each other protocol |
-| operators | `operators`, `backups`, `command_line`, `mesh`, `mesh_answers` |
-| servers, as our client sees them | `client_side` |
-| programs that are checked | `check_answers` |
-| issuers of tokens | `issuer_answers` |
-| other datacenters | `other_datacenters` |
+- Data directory: `on_disk`, `command_line` (`kvstore check`)
+- Peers: `between_members`
+- Clients: `grpc_methods`, `front_doors`, `whole_member`, and one module per other protocol
+- Operators: `operators`, `backups`, `command_line`, `mesh`, `mesh_answers`
+- Server responses to the client: `client_side`
+- Health check responses: `check_answers`
+- Token issuers: `issuer_answers`
+- Other datacenters: `other_datacenters`
 """
 
 from __future__ import annotations
@@ -65,4 +63,4 @@ TARGETS: tuple[Target, ...] = (
     *other_datacenters.TARGETS,
 )
 
-assert len({target.name for target in TARGETS}) == len(TARGETS), "a name twice"
+assert len({target.name for target in TARGETS}) == len(TARGETS), "duplicate target name"

@@ -1,4 +1,4 @@
-"""What fuzzing has found stays found: one test for each line in tests/sim/FOUND.md."""
+"""Regression tests for the bugs found by fuzzing, which tests/sim/FOUND.md lists."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ STATE = [1, 2, 0]
         [[[]], 7],
     ],
 )
-def test_a_log_header_that_nobody_writes(fields: object) -> None:
+def test_malformed_wal_header_is_reported_as_corrupt(fields: object) -> None:
     body = msgpack.packb(fields)
     start = HEADER_MAGIC + len(body).to_bytes(4, "big")
     sector = start + google_crc32c.value(start + body).to_bytes(4, "big") + body
@@ -126,7 +126,7 @@ TRAILER = msgpack.packb([0, 0])
         snapshot((1, msgpack.packb([1, 7, 2, [[1], []], 9, [1, 2, 3]])), (3, TRAILER)),
     ],
 )
-def test_a_snapshot_that_nobody_writes(content: bytes) -> None:
+def test_malformed_snapshot_is_reported_as_corrupt(content: bytes) -> None:
     disk, path = file_of(content)
     with pytest.raises(SnapshotCorrupt):
         verify(disk, path)
@@ -135,12 +135,12 @@ def test_a_snapshot_that_nobody_writes(content: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc0", b"\x91\x01", b"\xa5clean\0", b"\x92\xa5clean"])
-def test_a_store_mark_that_nobody_writes(body: bytes) -> None:
+def test_malformed_store_mark_is_treated_as_missing(body: bytes) -> None:
     disk, path = file_of(google_crc32c.value(body).to_bytes(4, "big") + body)
     assert StoreMark(disk, path, "boot").read() is StoreTrust.UNMARKED
 
 
-def test_a_message_of_lists_in_lists() -> None:
+def test_deeply_nested_raft_message_is_rejected() -> None:
     deep: object = []
     for _ in range(2000):
         deep = [deep]
@@ -150,7 +150,7 @@ def test_a_message_of_lists_in_lists() -> None:
 
 
 @pytest.mark.parametrize("fields", [[1, 2], ["1", [2]], [1, ["2"]], [1, {}], [1, [[]]], {}, 7])
-def test_commands_with_fields_of_other_types(fields: object) -> None:
+def test_command_with_wrong_field_types_is_rejected(fields: object) -> None:
     payload = msgpack.packb(fields)
     with pytest.raises(CommandError):
         command.read_expiry(payload)
@@ -167,14 +167,14 @@ def test_commands_with_fields_of_other_types(fields: object) -> None:
         *map(msgpack.packb, ([], [True], [False, 0, "x"], [False, 99, "x"], 7)),
     ],
 )
-def test_an_answer_that_no_member_gives(answer: bytes) -> None:
+def test_malformed_peer_response_is_rejected(answer: bytes) -> None:
     with pytest.raises(EtcdError) as raised:
         read_answer(answer)
     assert raised.value == UNREADABLE_ANSWER
 
 
 @pytest.mark.parametrize("question", [7, [1, "x"], {}, [1, 2], None, [[1], True]])
-def test_a_question_that_no_member_asks(question: object) -> None:
+def test_malformed_peer_request_is_rejected(question: object) -> None:
     async def handler(asked: Any) -> Any:
         integers_of(asked)
         return integer_and_flag_of(asked)
@@ -184,7 +184,7 @@ def test_a_question_that_no_member_asks(question: object) -> None:
 
 
 @pytest.mark.parametrize("ttls", [7, [], [1, 2], None])
-def test_renewals_are_answered_whatever_the_leader_says(ttls: object) -> None:
+def test_lease_renewal_fails_on_malformed_leader_response(ttls: object) -> None:
     outcomes: list[Any] = []
 
     async def renew() -> None:
@@ -203,7 +203,7 @@ def test_renewals_are_answered_whatever_the_leader_says(ttls: object) -> None:
     assert outcomes == [UNREADABLE_ANSWER]
 
 
-def test_check_of_a_store_that_was_cut_short(tmp_path: Path) -> None:
+def test_check_reports_truncated_store(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     layout.create(OsDisk(sync=False))
     store = LmdbStore(layout.store, [TableSpec("keys")], map_bytes=1 << 24)
@@ -211,7 +211,7 @@ def test_check_of_a_store_that_was_cut_short(tmp_path: Path) -> None:
     for number in range(2000):
         txn.put("keys", b"%06d" % number, bytes(100))
     txn.commit()
-    size_bytes = store.size_bytes()  # The file is longer.
+    size_bytes = store.size_bytes()  # smaller than the file
     store.close()
     StoreMark(OsDisk(sync=False), layout.store_mark, boot_id()).set_clean()
     content = layout.store.read_bytes()
@@ -228,7 +228,7 @@ def test_check_of_a_store_that_was_cut_short(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [1, 9, 2**31 - 1, -1])
-def test_alarms_without_a_name(number: int) -> None:
+def test_unknown_alarm_type_is_stored(number: int) -> None:
     store = MemoryStore(Machine.TABLES)
     machine = Machine(store)
     machine.bootstrap([], index=1, term=1)
@@ -241,12 +241,14 @@ def test_alarms_without_a_name(number: int) -> None:
         pass
     assert set(machine.alarms) == {(5, number)}
     txn = store.read()
-    assert load_alarms(txn) == {(5, number)}, "as a restart finds it"
+    assert load_alarms(txn) == {(5, number)}, "the alarm must survive a restart"
     txn.close()
     assert alarm_name(number) == {1: "NOSPACE"}.get(number, str(number))
 
 
-def test_answers_with_what_is_not_known_yet(capsys: pytest.CaptureFixture[str]) -> None:
+def test_client_handles_unknown_enum_values_and_empty_results(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     alarms = rpc_pb2.AlarmResponse()
     alarms.alarms.add(memberID=1).alarm = 9  # type: ignore[assignment]
     (alarm,) = operations.alarms().convert(alarms).alarms
@@ -278,7 +280,7 @@ DIGITS = "9" * 5000
         "a: &a [x, x, x, x]\nlog-outputs: [*a]",
     ],
 )
-def test_configuration_files_that_are_none(text: str, tmp_path: Path) -> None:
+def test_invalid_config_file_is_a_usage_error(text: str, tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(text)
     with pytest.raises(UsageError):
@@ -286,23 +288,23 @@ def test_configuration_files_that_are_none(text: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["2020-13-45", "!!bool maybe", "!!timestamp soon"])
-def test_what_looks_like_something_else_stays_text(text: str, tmp_path: Path) -> None:
+def test_yaml_dates_and_tagged_values_are_read_as_strings(text: str, tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(f"name: {text}")
     settings = read_settings([f"--config-file={path}"], {})
     assert settings.text("name") == text.split()[-1]
 
 
-def test_references_are_not_written_out(tmp_path: Path) -> None:
+def test_yaml_aliases_are_not_expanded(tmp_path: Path) -> None:
     lines = ["x0: &x0 [a]", *(f"x{n}: &x{n} [*x{n - 1}, *x{n - 1}]" for n in range(1, 40))]
     path = tmp_path / "node.yaml"
-    # Read as the first setting: an unknown name would end it before.
+    # Use a valid setting, because an unknown name would be rejected before its value is read.
     path.write_text("log-outputs:\n  - " + "\n  - ".join(line.partition(": ")[2] for line in lines))
     with pytest.raises(UsageError, match="expected a single value"):
         read_settings([f"--config-file={path}"], {})
 
 
-def test_values_beyond_their_bounds() -> None:
+def test_out_of_range_values_are_rejected() -> None:
     for text in (DIGITS, "-" + DIGITS, str(2**63), str(-(2**63) - 1)):
         with pytest.raises(BadValueError):
             parse_int(text)
@@ -316,11 +318,11 @@ def test_values_beyond_their_bounds() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.0, 0.1, 0.0015, 1.5, 60.0, 39_321_753.5, 7200.0, 86_399.999])
-def test_durations_are_read_as_they_are_written(seconds: float) -> None:
+def test_durations_round_trip(seconds: float) -> None:
     assert parse_duration(format_duration(seconds)) == pytest.approx(seconds)
 
 
-def test_durations_take_no_longer_than_their_text() -> None:
+def test_duration_parsing_takes_linear_time() -> None:
     began = time.process_time()
     for text in ("9" * 100_000, "1." * 30_000, "0" * 50_000 + "x"):
         with pytest.raises(BadValueError):
@@ -334,13 +336,13 @@ def test_durations_take_no_longer_than_their_text() -> None:
 
 
 @pytest.mark.parametrize("content", [b"\xff", b"[" * 5000, b'{"members": [["a", 1e400, 2, 3]]}'])
-def test_a_layout_that_nobody_writes(content: bytes, tmp_path: Path) -> None:
+def test_malformed_local_layout_is_rejected(content: bytes, tmp_path: Path) -> None:
     (tmp_path / "local.json").write_bytes(content)
     with pytest.raises(LayoutError):
         choose_layout(tmp_path, 1, None, free=lambda _port: True)
 
 
-def test_events_that_go_back_do_not_reach_the_reader() -> None:
+def test_watch_drops_events_with_earlier_revisions() -> None:
     cursor = WatchCursor(rpc_pb2.WatchCreateRequest(key=b"k", start_revision=4))
     response = rpc_pb2.WatchResponse()
     for revision in (5, 2, 7, 3):
@@ -351,7 +353,7 @@ def test_events_that_go_back_do_not_reach_the_reader() -> None:
     assert cursor.next_revision == 8
 
 
-def test_a_transaction_of_a_lock_with_other_results() -> None:
+def test_unexpected_lock_txn_response_has_unknown_outcome() -> None:
     empty = rpc_pb2.TxnResponse(succeeded=True)
     wrong = rpc_pb2.TxnResponse(responses=[rpc_pb2.ResponseOp(), rpc_pb2.ResponseOp()])
     no_key = rpc_pb2.TxnResponse()
@@ -365,7 +367,7 @@ def test_a_transaction_of_a_lock_with_other_results() -> None:
         assert raised.value.outcome is Outcome.UNKNOWN
 
 
-def test_a_page_that_is_empty_and_says_there_is_more() -> None:
+def test_empty_page_with_more_flag_is_an_error() -> None:
     program = read_tree(b"t/")
     step = next(program)
     with pytest.raises(KvError) as raised:
@@ -379,7 +381,7 @@ def nested(depth: int, innermost: bytes = b"") -> bytes:
     return innermost
 
 
-def test_transactions_nest_up_to_a_bound_that_is_said() -> None:
+def test_transaction_nesting_is_limited() -> None:
     put = rpc_pb2.TxnRequest()
     put.success.add().request_put.key = b"k"
     for depth in (0, 1, TXN_LEVELS_MAX):
@@ -394,7 +396,7 @@ def test_transactions_nest_up_to_a_bound_that_is_said() -> None:
             validation.parse_txn(garbage)
 
 
-def test_levels_are_counted_in_bytes_that_cannot_be_decoded() -> None:
+def test_nesting_depth_is_measured_without_decoding() -> None:
     assert [levels(nested(depth)) for depth in (0, 1, 7, 1000)] == [0, 1, 7, 1000]
     assert levels(nested(70) + b"\xff\xff") == 70
     assert levels(length_delimited(4, nested(70))) == 0
@@ -402,7 +404,7 @@ def test_levels_are_counted_in_bytes_that_cannot_be_decoded() -> None:
     assert levels(other + nested(2)) == 2
 
 
-def test_the_answer_to_the_deepest_transaction_can_be_decoded() -> None:
+def test_response_to_deepest_transaction_is_decodable() -> None:
     innermost = rpc_pb2.TxnRequest()
     innermost.success.add().request_put.key = b"k"
     innermost.success.add().request_range.key = b"k"
@@ -411,7 +413,7 @@ def test_the_answer_to_the_deepest_transaction_can_be_decoded() -> None:
 
 
 class BytesCall(Call):
-    """A call whose transport is the test."""
+    """A call that records its outcome instead of sending it."""
 
     outcome: bytes | EtcdError | None = None
 
@@ -423,7 +425,8 @@ class BytesCall(Call):
 
 
 def call_txn(payload: bytes, beside: list[int] | None = None) -> bytes:
-    """The answer to a transaction; `beside` counts the loop's turns until then."""
+    """Returns the response to a transaction. `beside` counts the event loop iterations that it
+    takes."""
 
     async def ask() -> bytes:
         method: Any = build_api(LocalNode()).table.get("/etcdserverpb.KV/Txn")
@@ -453,7 +456,7 @@ def wide(levels_left: int, width: int, numbers: Iterator[int]) -> rpc_pb2.TxnReq
     return request
 
 
-def test_large_transactions_let_others_have_their_turn() -> None:
+def test_large_transaction_yields_to_the_event_loop() -> None:
     request = wide(2, 20, iter(range(10**6)))
     payload = request.SerializeToString()
     assert len(payload) > TXN_AT_ONCE_BYTES
@@ -468,7 +471,7 @@ def test_large_transactions_let_others_have_their_turn() -> None:
 @pytest.mark.parametrize(
     "line", ["get k --rev=" + DIGITS[:4000], f"get k --limit={2**63}", f"put k v --lease={2**63:x}"]
 )
-def test_operations_with_numbers_beyond_64_bits(line: str) -> None:
+def test_txn_text_rejects_numbers_beyond_64_bits(line: str) -> None:
     with pytest.raises(CliError):
         parse_operation(line)
     with pytest.raises(CliError):

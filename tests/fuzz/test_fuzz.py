@@ -1,8 +1,8 @@
-"""Any bytes: accepted or one declared error, in bounded time and memory.
+"""Checks that every input is accepted or raises a declared error, in bounded time and memory.
 
-KVSTORE_FUZZ_INPUTS=5000000 pytest -m nightly tests/fuzz -k "raft"  a long campaign
-KVSTORE_NIGHT=7 …                                                   other inputs
-KVSTORE_COUNTS=<directory>                                          what was generated, as files
+- For a long campaign, run `KVSTORE_FUZZ_INPUTS=5000000 pytest -m nightly tests/fuzz -k raft`.
+- `KVSTORE_NIGHT=7` selects different inputs.
+- `KVSTORE_COUNTS=<directory>` writes the outcome counts to files.
 """
 
 from __future__ import annotations
@@ -32,35 +32,37 @@ every_target = pytest.mark.parametrize("target", TARGETS, ids=lambda target: tar
 
 
 def judge(tally: Tally) -> None:
-    """Reports a campaign; one that saw only one side of its target has proved nothing."""
+    """Records a campaign's counts and checks that it had both accepted and rejected inputs."""
     target = tally.target
     name = "fuzz-" + re.sub(r"[^\w.]+", "-", target.name)
     numbers = {re.sub(r"\W+", "_", key): n for key, n in sorted(tally.outcomes.items())}
     counts.record(name, inputs=tally.inputs, **numbers)
     print(tally.line())
-    assert not target.accepts or tally.accepted, f"nothing was accepted: {tally.line()}"
-    assert not target.refuses or tally.accepted < tally.inputs, f"nothing refused: {tally.line()}"
+    assert not target.accepts or tally.accepted, f"no input was accepted: {tally.line()}"
+    assert not target.refuses or tally.accepted < tally.inputs, (
+        f"no input was rejected: {tally.line()}"
+    )
 
 
 @every_target
-def test_a_few_of_everything(target: Target) -> None:
+def test_short_campaign(target: Target) -> None:
     judge(campaign(target, SMOKE_INPUTS, seed=SEED))
 
 
 @pytest.mark.nightly
 @every_target
-def test_much_of_everything(target: Target) -> None:
+def test_long_campaign(target: Target) -> None:
     judge(campaign(target, LONG_INPUTS * target.cost, seed=SEED))
 
 
 @pytest.mark.sim
 @pytest.mark.nightly
 @every_target
-def test_no_input_takes_much_memory(target: Target) -> None:
+def test_memory_per_input_is_bounded(target: Target) -> None:
     memory(target, MEMORY_INPUTS, seed=SEED)
 
 
-def test_inputs_depend_on_the_seed_alone() -> None:
+def test_inputs_are_determined_by_the_seed() -> None:
     def inputs(seed: int) -> list[bytes]:
         return list(Mutator(Prng(seed), [b"seed", b"another"], [b"word"]).inputs(300))
 
@@ -70,7 +72,7 @@ def test_inputs_depend_on_the_seed_alone() -> None:
     assert max(map(len, inputs(1))) <= INPUT_BYTES_MAX
 
 
-def test_what_is_fuzzed_reaches_nobody() -> None:
+def test_fuzzing_blocks_network_and_subprocesses() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(0.05)
         place = server.getsockname()

@@ -1,4 +1,5 @@
-"""Target: a real member of one, with its log and its store, under calls of every method."""
+"""Fuzz target that calls every gRPC method on a real single-member cluster with a WAL and a
+store."""
 
 from __future__ import annotations
 
@@ -29,13 +30,13 @@ from tests.unit.store.node.nodes import Nodes
 __all__ = ("TARGETS",)
 
 _WITHOUT = ("MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Defragment")
-"""They end a cluster of one, or take long."""
+"""Methods that would break a single-member cluster or take too long."""
 _PATHS = tuple(
     path for path in (target.name.split()[1] for target in METHODS) if not path.endswith(_WITHOUT)
 )
 _LOOK_EVERY = 25
 _PATIENCE_S = 0.03
-"""How long a lock, a campaign or a watch is waited for; anything else has to end by itself."""
+"""How long to wait for a lock, campaign or watch. All other RPCs must finish on their own."""
 _WAITS = ("Lock", "Campaign", "Observe", "Watch", "Leader")
 
 
@@ -50,7 +51,7 @@ async def _member(directory: Path) -> AsyncIterator[Node]:
 
 
 class _Watched:
-    """The member, and what must go on working whatever it was asked."""
+    """The member under test, with checks that must pass after any request."""
 
     def __init__(self, node: Node) -> None:
         self.table: MethodTable = build_api(node).table
@@ -61,7 +62,7 @@ class _Watched:
             self._metrics.registry.register(collector)
 
     async def look(self) -> None:
-        """Status, health and metrics; then alarms are cleared, since they refuse all writes."""
+        """Checks status, health and metrics, then clears alarms because they block all writes."""
         status = self.table.get("/etcdserverpb.Maintenance/Status")
         assert status is not None
         await serve(status, b"", lambda: asyncio.sleep(2))
@@ -80,7 +81,7 @@ class _Watched:
 
 @contextmanager
 def _whole_member() -> Iterator[Feed]:
-    """The first byte of an input chooses the method, the rest is the request."""
+    """Feeds inputs whose first byte selects the method and whose remainder is the request."""
     with TemporaryDirectory() as directory, asyncio.Runner() as runner:
         member = _member(Path(directory))
         node = runner.run(member.__aenter__())

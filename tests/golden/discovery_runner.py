@@ -49,7 +49,7 @@ _STEADY = """
 
 
 class Script:
-    """Runs the lines of one script, with one client and its resources."""
+    """The interpreter of one script, with one xDS client and its resources."""
 
     def __init__(self) -> None:
         self._made: dict[Reference, Made] = {}
@@ -63,7 +63,7 @@ class Script:
         return None if of in self._wanted else self._made.get(of, NOTHING)
 
     def execute(self, command: str) -> Iterator[str]:
-        """Runs one line, and prints what the client gets."""
+        """Runs one command and yields the responses that the client receives."""
         word, *rest = command.split()
         getattr(self, f"_{word}")(*rest)
         while (push := self._dialogue.next()) is not None:
@@ -74,7 +74,7 @@ class Script:
     def _version(self, kind: ResourceType, name: str) -> str:
         return self._made[Reference(kind, name)].version
 
-    # ---- commands ------------------------------------------------------------------------------
+    # ---- Commands ----
 
     def _client(self, way: str) -> None:
         self._whole = way == "whole"
@@ -137,7 +137,7 @@ class Script:
             self._tell(DeltaRequest(of, nonce=nonce, error=error))
 
     def _late(self, kind: str, *names: str) -> None:
-        """Sends a request of a client that has not seen the last response."""
+        """Sends a request with a stale nonce."""
         self._tell(WholeRequest(KINDS[kind], names, "0"))
 
     def _blank(self, kind: str, *names: str) -> None:

@@ -112,18 +112,20 @@ _EXPECTED = {"any": ANY_REVISION, "absent": ABSENT}
 
 
 def scripts(directory: Path) -> list[Path]:
-    """The traces of a directory, by name."""
+    """Returns the trace files in a directory, sorted by path."""
     return sorted(directory.glob("*/*.txt"))
 
 
 def check_file(path: Path, store: Store) -> None:
-    """Runs a trace and compares, or rewrites it."""
+    """Runs a trace and compares its output, or rewrites the file if KVSTORE_GOLDEN=rewrite."""
     text = path.read_text()
     actual = "".join(Script(store).play(text))
     if os.environ.get("KVSTORE_GOLDEN") == "rewrite":
         path.write_text(actual)
         return
-    assert actual == text, f"{path.name} says otherwise; KVSTORE_GOLDEN=rewrite if that is right"
+    assert actual == text, (
+        f"{path.name} differs; if the change is intended, run with KVSTORE_GOLDEN=rewrite"
+    )
 
 
 def _bytes(text: str) -> bytes:
@@ -143,7 +145,7 @@ def _pair(kv: KeyValue) -> str:
 
 
 def _split(words: list[str]) -> tuple[list[str], dict[str, Any]]:
-    """Positional words and options."""
+    """Splits words into positional arguments and options."""
     options: dict[str, Any] = {}
     plain = []
     for word in words:
@@ -158,7 +160,7 @@ def _split(words: list[str]) -> tuple[list[str], dict[str, Any]]:
 
 
 def _request(words: list[str], lines: list[str]) -> Any:
-    """The protobuf request that a write or range command stands for."""
+    """Builds the protobuf request for a write or range command."""
     name, *rest = words
     plain, options = _split(rest)
     if name in ("txn", "read_txn"):
@@ -225,7 +227,7 @@ def _compare(words: list[str]) -> Compare:
 
 
 def _item(words: list[str]) -> BatchItem:
-    """One line of `items`."""
+    """Parses one line of an `items` command."""
     (action, key, expected, *value), options = _split(words)
     return BatchItem(
         _bytes(key),
@@ -239,7 +241,7 @@ def _item(words: list[str]) -> BatchItem:
 
 
 def _blocks(lines: list[str]) -> Iterator[tuple[str, list[str]]]:
-    """Each line without indentation, with the lines indented under it (two less)."""
+    """Yields each unindented line with the lines nested under it, dedented by two spaces."""
     head: str | None = None
     below: list[str] = []
     for line in lines:
@@ -254,13 +256,13 @@ def _blocks(lines: list[str]) -> Iterator[tuple[str, list[str]]]:
 
 
 class Script:
-    """One run of one trace."""
+    """The interpreter of one trace."""
 
     def __init__(self, store: Store) -> None:
         self.bench = Bench(store, MachineConfig())
 
     def play(self, text: str) -> Iterator[str]:
-        """The trace again, with the outputs as they are now."""
+        """Yields the lines of the trace with the actual output of each command."""
         lines = text.splitlines()
         at = 0
         while at < len(lines):
@@ -587,7 +589,7 @@ def _changes(changes: Any) -> Iterator[str]:
             created = " created" if change.created else ""
             yield f"{place} put {_pair(kv)}{created}"
         else:
-            assert kv.mod_revision == change.revision, "a deletion tells its revision"
+            assert kv.mod_revision == change.revision, "a delete event must carry its revision"
             yield f"{place} delete {_text(kv.key)}"
 
 
@@ -613,9 +615,9 @@ def _answer(request: Any, body: bytes) -> Iterator[str]:
             yield f"lease {answer.ID} ttl={answer.TTL}"
         case AlarmRequest():
             for alarm in AlarmResponse.FromString(body).alarms:
-                yield f"told member {alarm.memberID} alarm {alarm.alarm}"
+                yield f"reported member {alarm.memberID} alarm {alarm.alarm}"
         case _:
-            assert not body, f"an unexpected body: {body!r}"
+            assert not body, f"unexpected response body: {body!r}"
 
 
 _ANSWERED = {

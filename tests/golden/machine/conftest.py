@@ -1,4 +1,4 @@
-"""The stores that the traces run on."""
+"""Store fixtures for the state machine traces."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.store.machine.stores import KINDS, open_store
 
 @pytest.fixture(params=KINDS)
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    """An empty store of each kind."""
+    """Yields an empty store of each kind."""
     opened = open_store(request.param, tmp_path / "db")
     yield opened
     opened.close()

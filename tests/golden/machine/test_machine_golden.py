@@ -12,7 +12,7 @@ from tests.golden.machine_runner import check_file, scripts
 HERE = Path(__file__).parent
 
 
-def test_there_are_traces() -> None:
+def test_traces_are_found() -> None:
     assert len(scripts(HERE)) >= 50
 
 
