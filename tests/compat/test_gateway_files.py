@@ -1,4 +1,4 @@
-"""What a gateway has on its machine: certificates by their names, and its access log."""
+"""Tests of a gateway's local files: named certificates and the access log."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ spec:
 
 
 class World:
-    """A gateway with a folder of certificates and a log."""
+    """A gateway with a credentials directory and an access log."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.log = directory / "access.log"
@@ -80,7 +80,7 @@ class World:
         return self.authority.issue(hosts=[f"{name}.example.com"])
 
     def put(self, name: str, issued: Issued) -> None:
-        """As Kubernetes does it: another folder takes the place of the one before."""
+        """Installs a certificate by atomically swapping a symlink, as Kubernetes does."""
         folder = self.certificates / name
         new = folder / f"..{issued.cert.stem}"
         new.mkdir(parents=True)
@@ -104,7 +104,7 @@ class World:
         return connection
 
     def shown(self, name: str) -> int:
-        """The number of the certificate that callers see; 0: none."""
+        """Returns the serial number of the served certificate, or 0 if the handshake fails."""
         try:
             connection = self.connect(name)
         except (ssl.SSLError, OSError):
@@ -140,7 +140,7 @@ def status(connection: HTTPSConnection, path: str = "/") -> int:
 
 
 @pytest.mark.nightly
-def test_certificates_and_the_log_may_be_replaced(world: World) -> None:
+def test_certificate_and_access_log_rotation(world: World) -> None:
     until(lambda: world.shown("shop"), "a certificate")
     before = world.connect("shop")
     assert status(before, '/a"b?token=secret') == 200
@@ -150,8 +150,8 @@ def test_certificates_and_the_log_may_be_replaced(world: World) -> None:
     world.put("shop", new)
     world.put("pay", pay)
     until(lambda: world.shown("shop") == new.certificate.serial_number, "the new certificate")
-    until(lambda: world.shown("pay") == pay.certificate.serial_number, "a missing certificate")
-    assert status(before) == 200, "an open connection has ended"
+    until(lambda: world.shown("pay") == pay.certificate.serial_number, "the added certificate")
+    assert status(before) == 200, "open connections must survive the rotation"
     for written in (world.issue("file"), world.issue("file")):
         world.file.write_bytes(written.cert.read_bytes() + written.key.read_bytes())
         until(lambda: world.shown("file") == written.certificate.serial_number, "a file")  # noqa: B023
@@ -159,7 +159,7 @@ def test_certificates_and_the_log_may_be_replaced(world: World) -> None:
         status(world.connect("pay"))
     assert status(world.connect("pay", world.issue("ann"))) == 200
 
-    until(lambda: len(world.lines(world.log)) >= 3, "lines of the log")
+    until(lambda: len(world.lines(world.log)) >= 3, "access log entries")
     (first, *_) = world.lines(world.log)
     host = f"shop.example.com:{world.secure}"
     assert (first["path"], first["status"], first["host"]) == ("/a%22b", 200, host)
@@ -168,6 +168,6 @@ def test_certificates_and_the_log_may_be_replaced(world: World) -> None:
     aside = world.log.rename(world.log.with_suffix(".1"))
     until(lambda: "reopened access log" in world.agent.log(), "another file")
     ask(("127.0.0.1", world.plain), "/next", {"host": "payment.lb.kv.local"})
-    until(lambda: world.lines(world.log), "a line in the new file")
+    until(lambda: world.lines(world.log), "an entry in the new file")
     assert [each["path"] for each in world.lines(world.log)] == ["/next"]
     assert "/next" not in aside.read_text()

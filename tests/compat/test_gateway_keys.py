@@ -1,4 +1,4 @@
-"""A real Envoy asks a member about each call, and does what it is told."""
+"""Tests that a real Envoy enforces API keys and quotas through a member's ext_authz service."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TYPE = "type.googleapis.com/envoy.extensions.filters."
 
 
 def listener(port: int) -> dict[str, Any]:
-    """One that asks, and leads to the static cluster `tracing`."""
+    """Returns a listener with an ext_authz filter that routes to the static cluster `tracing`."""
     extensions = {"service": "default/payment"}
     manager = {
         "@type": f"{_TYPE}network.http_connection_manager.v3.HttpConnectionManager",
@@ -77,7 +77,7 @@ def listener(port: int) -> dict[str, Any]:
     }
 
 
-def test_an_envoy_lets_pass_what_the_plan_allows(tmp_path: Path) -> None:
+def test_envoy_enforces_usage_plan(tmp_path: Path) -> None:
     envoy()
     (port,) = free_ports(1)
     door = "127.0.0.1", port
@@ -140,12 +140,12 @@ spec:
 
 
 def urls(collector: ZipkinCollector) -> list[str]:
-    """The URLs in all spans of requests."""
+    """Returns the URL of every request span."""
     tags = [each["tags"] for each in collector.spans]
     return [each["http.url"] for each in tags if "http.url" in each]
 
 
-def test_a_key_in_the_url_is_seen_by_nobody_else(tmp_path: Path) -> None:
+def test_api_key_in_url_is_hidden_from_backend_and_traces(tmp_path: Path) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     from tests.support.gateways import Gateway
 
@@ -172,7 +172,7 @@ def test_a_key_in_the_url_is_seen_by_nobody_else(tmp_path: Path) -> None:
             assert answer.status == status
             if status == 200:
                 assert not {"authorization", "x-api-key"} & answer.told["headers"].keys()
-        until(lambda: len(urls(spans)) == 10, "a span of each request", timeout_s=20.0)
+        until(lambda: len(urls(spans)) == 10, "a span for each request", timeout_s=20.0)
         paths = [each.request.http.path for each in gateway.keys.asked]
         assert [each for each in (*urls(spans), *paths) if "good" in each or "bad" in each] == []
     finally:
@@ -182,7 +182,7 @@ def test_a_key_in_the_url_is_seen_by_nobody_else(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_websocket_of_a_browser_brings_its_key_in_the_url(tmp_path: Path) -> None:
+async def test_websocket_accepts_api_key_in_url(tmp_path: Path) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     from tests.support.gateways import ZONE, Gateway
 

@@ -1,4 +1,4 @@
-"""`kvstore gateway run` as its users meet it: real Envoys before programs that come and go."""
+"""End-to-end tests of `kvstore gateway run` with real Envoys and restarting backends."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 RESTARTS = int(os.environ.get("KVSTORE_RESTARTS", "100"))
-"""One after the other, in the long test of them."""
+"""The number of consecutive restarts in the nightly test."""
 HOST = "payment.lb.kv.local"
 ALL = Selection(health=Health.ALL)
 PAYMENT = """
@@ -55,10 +55,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 """
-"""PORT STATE: fails its check while there is a file STATE, and answers all the same."""
+"""A backend with the arguments PORT and STATE. Only its health check fails while STATE exists."""
 
 
-def test_from_the_start_to_a_plan_that_is_used_up(tmp_path: Path) -> None:
+def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
     envoy()
     payment, redis = Program("payment"), free_ports(1)[0]
     issued = Authority(tmp_path).issue(hosts=["localhost"])
@@ -83,7 +83,10 @@ def test_from_the_start_to_a_plan_that_is_used_up(tmp_path: Path) -> None:
         agent = GatewayAgent(tmp_path / "gateway", cluster.endpoints, *flags)
         try:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
-            until(lambda: f"takes calls at http://127.0.0.1:{plain}/" in agent.log(), "it says so")
+            until(
+                lambda: f"takes calls at http://127.0.0.1:{plain}/" in agent.log(),
+                "the address is logged",
+            )
             at, named = ("127.0.0.1", plain), {"host": HOST}
             refused = ask(at, headers=named)
             assert (refused.status, refused.told["error"]) == (401, "no_key")
@@ -112,17 +115,17 @@ def test_from_the_start_to_a_plan_that_is_used_up(tmp_path: Path) -> None:
         assert not client.registry.get_instances("gateway")
 
 
-def test_a_leader_that_dies_costs_callers_no_error(tmp_path: Path) -> None:
+def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
     envoy()
     payment, (port,) = Program("payment"), free_ports(1)
-    # Members wait 2.5 s for a new leader: half of that is left to a busy machine.
+    # Members wait 2.5 s for a new leader. These timings leave half of that as margin for load.
     quick = ("--heartbeat-interval=50", "--election-timeout=500")
     with (
         make_cluster(tmp_path, size=3, extra=quick) as cluster,
         Client(cluster.endpoints) as client,
     ):
         client.registry.register("payment", port=payment.server_port, address="127.0.0.1")
-        # So few that the leader is asked about each.
+        # With such a small quota, every request needs a grant from the leader.
         client.call(gateway.set_plan("few", per_day=90))
         key = client.call(gateway.create_key("alice", "few")).key
         agent = GatewayAgent(
@@ -141,7 +144,7 @@ def test_a_leader_that_dies_costs_callers_no_error(tmp_path: Path) -> None:
                 leader_of(cluster).kill()
                 calls += [callers.submit(call) for _ in range(32)]
                 assert {each.result()[0] for each in calls} == {200}
-            # A question that died with the leader may have been counted.
+            # A grant request that was in flight when the leader died may have been counted.
             assert 87 - 40 - 8 <= call()[1] + 1 <= 87 - 40
             assert agent.stop() == 0
         finally:
@@ -149,11 +152,11 @@ def test_a_leader_that_dies_costs_callers_no_error(tmp_path: Path) -> None:
             payment.stop()
 
 
-# ---- the long one -------------------------------------------------------------------------------
+# ---- nightly restart test -----------------------------------------------------------------------
 
 
 class World:
-    """Three gateways before three instances of `payment`."""
+    """Three gateways in front of three instances of `payment`."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.client = Client(endpoints)
@@ -170,7 +173,7 @@ class World:
         return self._directory / f"{name}-{self._starts}"
 
     def state(self, at: int) -> Path:
-        """As long as it is there, this instance fails its checks."""
+        """Returns the path of the file whose existence makes an instance fail its health checks."""
         return self._directory / f"state-{at}"
 
     def start_payment(self, at: int) -> Agent:
@@ -197,7 +200,8 @@ class World:
             )
 
     def renew(self, turn: int) -> None:
-        """An instance ends in order, dies, or fails its checks; now and then a gateway ends."""
+        """Replaces an instance after a graceful stop, a crash or a failed check, and sometimes a
+        gateway."""
         at = turn % 3
         agent = self.payments[at]
         way = turn // 3 % 3
@@ -228,8 +232,8 @@ class World:
 
 
 class Caller:
-    """Asks for ever, on a connection to any gateway that is registered; a new one when it is told
-    to go."""
+    """Sends requests continuously, and reconnects to a random gateway when its connection
+    closes."""
 
     def __init__(self, world: World, key: str) -> None:
         self.answers: Counter[str] = Counter()
@@ -277,7 +281,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(7_200)
-def test_nobody_notices_a_hundred_restarts(world: World) -> None:
+def test_hundred_restarts_cause_no_client_errors(world: World) -> None:
     world.client.call(gateway.set_plan("own"))
     key = world.client.call(gateway.create_key("alice", "own")).key
     callers = [Caller(world, key) for _ in range(4)]

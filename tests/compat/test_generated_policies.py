@@ -1,6 +1,7 @@
-"""Random security policies: real Envoys and `mesh explain` agree with a model of Istio.
+"""Tests that real Envoys and `mesh explain` agree with a model of Istio on random security
+policies.
 
-The long run is `python -m tests.sim.nightly policies`. `KVSTORE_POLICY_SEED=7` repeats one seed.
+For a long run, use `python -m tests.sim.nightly policies`. `KVSTORE_POLICY_SEED=7` reruns one seed.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from tests.support.policies.testbed import Testbed
 pytestmark = pytest.mark.compat
 
 REQUESTS = 60
-"""For each configuration."""
+"""The number of requests per configuration."""
 SEEDS = (1, 2, 10, 100, 319)
-"""Chosen so that together they cover `EXPECTED`; choose again after changing the generator."""
+"""Seeds that together cover `EXPECTED`. Select new ones after changing the generator."""
 BATCHES = 2
 SEEDS_IN_A_BATCH = 100
 
@@ -48,7 +49,7 @@ EXPECTED = (
         for outcome in (Outcome.ALLOWED, Outcome.CUSTOM_DENIED, Outcome.DENIED, Outcome.NOT_ALLOWED)
     ),
 )
-"""A run in which one of these never occurs proves too little."""
+"""The cases that each run must cover."""
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +84,7 @@ def test_fresh_seeds(bed: Testbed, batch: int) -> None:
 def test_a_disagreement_is_reported_with_a_minimal_configuration(
     bed: Testbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The member gets no DENY policy, as if the translation lost them."""
+    """Withholds DENY policies from the member to simulate a translation bug."""
     configure = bed.configure
     monkeypatch.setattr(
         bed,

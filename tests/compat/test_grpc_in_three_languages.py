@@ -1,4 +1,4 @@
-"""gRPC programs in Python, Go and Java call services without a proxy, as `mesh bootstrap` says."""
+"""Tests proxyless gRPC clients in Python, Go and Java that are configured by `mesh bootstrap`."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def node() -> list[str]:
 
 
 class Program:
-    """Calls what it is told to."""
+    """A gRPC client process that is controlled through stdin."""
 
     def __init__(self, command: list[str], bootstrap: Path, log: Path) -> None:
         self.log = log
@@ -82,7 +82,8 @@ class Program:
         )
 
     def call(self, target: str, times: int = 10) -> set[str]:
-        """Who has answered."""
+        """Calls `target` and returns the names of the servers that responded, and any error
+        statuses."""
         assert self._process.stdin and self._process.stdout
         self._process.stdin.write(f"{target} {times}\n")
         self._process.stdin.flush()
@@ -108,14 +109,14 @@ def shops() -> Iterator[dict[str, Shop]]:
 
 
 def bootstrap(endpoints: str, *more: str) -> str:
-    """The file, by the command that people use."""
+    """Returns the bootstrap file that `kvstore mesh bootstrap` prints."""
     command = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={endpoints}"]
     command += ["mesh", "bootstrap", "--service=order", "--id=1", *more]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 class World:
-    """A program that calls two services, `NAME` and `NAME-late`, of two instances each."""
+    """A gRPC client and the two services that it calls, each with two instances."""
 
     def __init__(
         self,
@@ -140,25 +141,25 @@ class World:
         self.program = Program(command, path, directory / "program.log")
 
     def move(self, new: int) -> None:
-        """So many percent of the calls go to the new version."""
+        """Routes `new` percent of the calls to the new version."""
         text = CANARY.format(host=self.service, old=100 - new, new=new)
 
         def is_applied() -> bool:
             try:
                 return bool(self.client.call(mesh.apply({"canary.yaml": text})).accepted)
-            except UnavailableError:  # the members may be about to choose a leader
+            except UnavailableError:  # a leader election may be in progress
                 return False
 
-        until(is_applied, "the documents are in force")
+        until(is_applied, "the resources are applied")
 
     def drain(self, service: str, id: str, *, undo: bool = False) -> int:
-        """How many programs have said that they know."""
+        """Drains an instance and returns the number of clients that acknowledged it."""
         told = self.client.registry.drain(service, id, undo=undo, wait=10).acknowledged
         assert told and not told.laggards
         return told.acknowledged
 
     def answers(self, *names: str, late: bool = False) -> Callable[[], bool]:
-        """Whether it is these who answer."""
+        """Returns a predicate that checks whether exactly these instances respond."""
         return lambda: self.program.call(self.late if late else self.service) == {*names}
 
     def stop(self) -> None:
@@ -176,7 +177,7 @@ LANGUAGES = (
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_a_program_follows_the_registry(
+def test_client_applies_registry_changes(
     language: Callable[[], list[str]], cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
 ) -> None:
     world = World(cluster, shops, language(), tmp_path)
@@ -184,26 +185,29 @@ def test_a_program_follows_the_registry(
     try:
         assert answers("a", "b")()
 
-        # An instance drains. Java says that it knows a moment before it acts.
+        # Drain an instance. The Java client ACKs shortly before it applies the update.
         assert world.drain(world.service, "a") == 1
-        until(answers("b"), "the drained instance gets no call")
+        until(answers("b"), "the drained instance receives no calls")
         world.drain(world.service, "a", undo=True)
 
-        # A canary moves.
+        # Shift traffic between versions.
         world.move(0)
-        until(answers("a"), "everything goes to the old version")
+        until(answers("a"), "all calls go to the old version")
         world.move(100)
-        until(answers("b"), "everything goes to the new version")
+        until(answers("b"), "all calls go to the new version")
 
-        # The member dies that steers the program, which works with what it knows.
+        # Kill the client's xDS server. The client keeps using its cached configuration.
         world.member.kill()
         assert answers("b")()
-        until(answers("a", "b", late=True), "another one tells of a service")
-        until(lambda: world.drain(world.late, "a") == 1, "and of changes there")
+        until(answers("a", "b", late=True), "another member provides a new service")
+        until(
+            lambda: world.drain(world.late, "a") == 1,
+            "the client acknowledges an update from that member",
+        )
         until(answers("b", late=True), "which count")
         world.member.start()
         world.move(0)
-        until(answers("a"), "what has changed is made good")
+        until(answers("a"), "the client catches up on the missed change")
     except AssertionError:
         print(world.program.log.read_text())
         raise
@@ -215,7 +219,8 @@ def test_a_program_follows_the_registry(
 def test_instances_have_addresses_or_host_names(
     language: Callable[[], list[str]], cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
 ) -> None:
-    """When they have addresses again, Node.js asks for endpoints as if it never had."""
+    """After a switch back to IP addresses, the Node.js client subscribes to endpoints from
+    scratch."""
     world = World(cluster, shops, language(), tmp_path)
     named = f"{world.service}-named"
     try:
@@ -223,11 +228,14 @@ def test_instances_have_addresses_or_host_names(
             for id, shop in shops.items():
                 value = {"address": address, "port": shop.port, "status": "UP", "reported": "UP"}
                 world.client.put(f"/kvstore/services/default/{named}/{id}", json.dumps(value))
-            # Each call takes one of them by chance.
-            until(lambda: world.program.call(named, 30) == {*shops}, f"all are called at {address}")
+            # Each call picks an instance at random.
+            until(
+                lambda: world.program.call(named, 30) == {*shops},
+                f"all instances at {address} respond",
+            )
         value = {"address": "127.0.0.1", "port": shops["b"].port, "status": "DOWN"}
         world.client.put(f"/kvstore/services/default/{named}/b", json.dumps(value))
-        until(lambda: world.program.call(named) == {"a"}, "it hears of changes")
+        until(lambda: world.program.call(named) == {"a"}, "the client receives the update")
     except AssertionError:
         print(world.program.log.read_text())
         raise
@@ -244,14 +252,14 @@ def test_one_address_for_all_members(
         assert world.answers("a", "b")()
         world.member.kill()
         world.move(0)
-        until(world.answers("a"), "another member tells of the change")
+        until(world.answers("a"), "another member sends the update")
     finally:
         world.stop()
 
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, dict[str, str]]]:
-    """A member that demands certificates, and files that it accepts."""
+    """Yields the URL of a member that requires client certificates, and valid credential files."""
     directory = tmp_path_factory.mktemp("secured")
     authority = Authority(directory)
     own, user = authority.issue("server"), authority.issue("order")
@@ -263,8 +271,8 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, dic
         yield f"https://{server.endpoint}", files
 
 
-@pytest.mark.parametrize("language", LANGUAGES[:2])  # Java looks at no files
-def test_members_that_demand_certificates(
+@pytest.mark.parametrize("language", LANGUAGES[:2])  # the Java client ignores the certificate files
+def test_members_that_require_client_certificates(
     language: Callable[[], list[str]],
     secured: tuple[str, dict[str, str]],
     shops: dict[str, Shop],

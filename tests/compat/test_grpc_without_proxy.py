@@ -1,4 +1,4 @@
-"""gRPC programs without a proxy do what documents say, as far as they understand it."""
+"""Tests that proxyless gRPC clients and servers apply the mesh features that they support."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ SERVICES += ("twice", "named")
 
 
 class World:
-    """A program that calls, and those that it calls."""
+    """A proxyless gRPC client and its backends."""
 
     def __init__(self) -> None:
         self.shops = {name: Shop(name) for name in PLACES}
@@ -110,7 +110,7 @@ class World:
             for service in SERVICES
             for name, version in PLACES.items()
         ] + [
-            # They were restarted under other names, and the registry still has the old ones.
+            # Stale registrations of the same servers under their previous IDs.
             Instance("shop", "twice", f"{name}-before", "127.0.0.1", {"grpc": shop.port})
             for name, shop in self.shops.items()
         ]  # fmt: skip
@@ -140,7 +140,7 @@ def world(running: World) -> World:
 
 
 def await_all(world: World, target: str) -> None:
-    """All instances are called; the first one alone until there are connections to the others."""
+    """Waits until all instances respond. Until the others are connected, only the first does."""
     until(lambda: set(world.caller.call(target, 12)) == {*PLACES}, f"all instances of {target}")
 
 
@@ -166,7 +166,7 @@ def test_calls_are_split_by_weight_and_header(world: World) -> None:
     assert set(world.caller.call("split", 10, x_user="beta")) == {"c"}
 
 
-def test_calls_are_repeated_and_given_up(world: World) -> None:
+def test_retries_and_timeouts(world: World) -> None:
     for each in world.shops.values():
         each.fails = 1
     assert world.caller.call("repeated")[0] in PLACES
@@ -175,22 +175,22 @@ def test_calls_are_repeated_and_given_up(world: World) -> None:
     assert world.caller.call("hurried") == ["DEADLINE_EXCEEDED"]
 
 
-def test_calls_fail_on_purpose(world: World) -> None:
+def test_fault_injection(world: World) -> None:
     assert world.caller.call("broken") == ["NOT_FOUND"]
 
 
-def test_the_same_key_leads_to_the_same_instance(world: World) -> None:
+def test_consistent_hashing(world: World) -> None:
     found = [set(world.caller.call("sticky", 3, x_user=str(user))) for user in range(20)]
     assert all(len(names) == 1 for names in found)
     assert len(set.union(*found)) > 1
 
 
-def test_an_instance_that_fails_is_left_out(world: World) -> None:
+def test_failing_instance_is_ejected(world: World) -> None:
     world.shops["a"].fails = 10_000
-    until(lambda: "UNAVAILABLE" not in world.caller.call("ejecting", 30), "it is left out")
+    until(lambda: "UNAVAILABLE" not in world.caller.call("ejecting", 30), "the instance is ejected")
 
 
-def test_degraded_instances_are_called_for_want_of_others(world: World) -> None:
+def test_degraded_instances_are_used_if_none_is_healthy(world: World) -> None:
     await_all(world, "tired")
     assert world.discovery.refused == []
 
@@ -212,8 +212,8 @@ spec:
 """
 
 
-def test_servers_ask_who_calls(tmp_path: Path) -> None:
-    """Mutual TLS, and rules of access, between programs that have no proxies."""
+def test_server_authenticates_and_authorizes_clients(tmp_path: Path) -> None:
+    """Covers mutual TLS and authorization policies between proxyless workloads."""
     authority = Authority(tmp_path)
     (port,) = free_ports(1)
     found = read(GUARDS, "documents", Scope("shop"))
@@ -232,7 +232,7 @@ def test_servers_ask_who_calls(tmp_path: Path) -> None:
         assert programs["stranger"].call("guarded") == ["UNAVAILABLE"]
         closed = read(GUARDS.replace("[order]", "[cart]"), "documents", Scope("shop"))
         discovery.publish(Translation(Policies(closed.documents), services(guarded)))
-        # The caller is still connected.
+        # The client's connection is still open.
         until(lambda: programs["order"].call("guarded") == ["PERMISSION_DENIED"], "it counts")
         assert programs["cart"].call("guarded") == ["guarded"]
         assert discovery.refused == []

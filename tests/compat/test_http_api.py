@@ -1,4 +1,4 @@
-"""Our own HTTP API against its OpenAPI document, by somebody else's program: schemathesis."""
+"""Checks the HTTP API against its OpenAPI document with schemathesis."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.servers import make_cluster
 
 PROGRAM = "from schemathesis.cli import schemathesis; schemathesis()"
 REQUESTS = 50
-"""Of each kind for each operation."""
+"""The number of requests of each kind per operation."""
 SETTINGS = """
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", 401, 403, 404, 409, 410, 412, 413, 429, "5xx"]
@@ -28,7 +28,7 @@ checks.positive_data_acceptance.enabled = false
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1_200)
-def test_the_server_does_what_its_description_says(tmp_path: Path) -> None:
+def test_server_conforms_to_openapi_document(tmp_path: Path) -> None:
     variables = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
     variables["PYTHONPATH"] = str(libraries("schemathesis", "schemathesis==4.32.5"))
     (tmp_path / "schemathesis.toml").write_text(SETTINGS)
@@ -37,8 +37,9 @@ def test_the_server_does_what_its_description_says(tmp_path: Path) -> None:
         options = [
             "--seed=1",
             f"--max-examples={REQUESTS}",
-            "--exclude-operation-id=events",  # a stream has no end
-            # Of headers that break a pattern many are no headers; that says nothing of the server.
+            "--exclude-operation-id=events",  # an endless stream
+            # Schemathesis discards many generated headers as invalid, which is not a server
+            # problem.
             "--suppress-health-check=filter_too_much",
             "--no-color",
         ]

@@ -1,4 +1,5 @@
-"""No request can select a static cluster: the agents' real bootstraps, in a real Envoy."""
+"""Tests that no request can select a static cluster, using the agents' bootstraps in a real
+Envoy."""
 
 from __future__ import annotations
 
@@ -45,7 +46,7 @@ SELECTORS = ("x-call", "x-kvstore-called", "x-envoy-original-dst-host", "x-forwa
 
 
 class NoSuchName(socketserver.BaseRequestHandler):
-    """A name server that knows no name, so that no lookup leaves the test."""
+    """A DNS server that always returns NXDOMAIN, so that no lookup leaves the test."""
 
     def handle(self) -> None:
         query, udp = self.request
@@ -55,7 +56,7 @@ class NoSuchName(socketserver.BaseRequestHandler):
 
 
 class OlderMember(Translation):
-    """Uses any short host as a cluster name, as commit 96ce8cac does."""
+    """A translation that uses any short host as a cluster name, as commit 96ce8cac does."""
 
     def answer(self, kind: ResourceType, name: str, asker: Any) -> Answer:
         found = super().answer(kind, name, asker)
@@ -70,7 +71,7 @@ class OlderMember(Translation):
 
 
 class Site:
-    """Starts Envoys. Every service in SERVICES has the same instance, `program`."""
+    """An Envoy launcher. Every service in SERVICES has the same instance, `program`."""
 
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         self.directory, self._stack = directory, stack
@@ -185,7 +186,7 @@ def listeners(envoy: Envoy) -> list[Any]:
 
 
 def requests_naming(name: str) -> Iterator[bytes]:
-    """Yields requests that have the name in every place from which Envoy might take a cluster."""
+    """Yields requests with the name in every field from which Envoy might select a cluster."""
     selectors = "".join(f"{header}: {name}\r\n" for header in SELECTORS)
     for head in (
         *(f"GET / HTTP/1.1\r\nhost: {it}\r\n" for it in (name, name.upper(), f"{name}.")),
@@ -218,7 +219,7 @@ def send(address: Any, request: bytes) -> None:
 
 
 @pytest.mark.parametrize(("kind", "count"), [("sidecar", 5), ("transparent", 5), ("gateway", 1)])
-def test_no_listener_leads_to_a_static_cluster(
+def test_no_listener_routes_to_a_static_cluster(
     site: Site, kind: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     envoy = site.start(kind)

@@ -1,4 +1,4 @@
-"""A transparent application cannot use the ports, keys or admin sockets of its neighbours.
+"""Tests that a transparent workload cannot use other workloads' ports, keys or admin sockets.
 
 The host is a network namespace that the tests create, so they can give it any address.
 """
@@ -143,7 +143,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
         yield found
 
 
-def test_a_neighbours_application_is_blocked_on_every_address(host: Host) -> None:
+def test_other_workloads_application_port_is_blocked_on_every_address(host: Host) -> None:
     private = [(each, APPLICATION) for each in ADDRESSES]
     assert outcomes(host.pid, *private) == dict.fromkeys(private, "204")
     assert outcomes(application(host.guest), *private) == dict.fromkeys(private, REFUSED)
@@ -159,7 +159,7 @@ def test_claims_outlive_the_agent_in_envoy_and_the_application(host: Host) -> No
         assert f"socket:[{inode}]" in held.stdout
 
 
-def test_a_neighbours_identity_cannot_be_borrowed(host: Host) -> None:
+def test_other_workloads_identity_cannot_be_used(host: Host) -> None:
     variables = Path(f"/proc/{application(host.payment)}/environ").read_text()
     ((ip, port),) = re.findall(r"PAYMENT_ADDRESS=([0-9.]+):(\d+)", variables)
     (proxy,) = re.findall(r"http_proxy=http://127.0.0.1:(\d+)", variables)
@@ -182,7 +182,7 @@ def test_an_address_that_the_host_gets_later_is_blocked(host: Host) -> None:
 
 
 @pytest.mark.nightly
-def test_host_ports_restricts_an_application_that_starts_after_its_neighbour(host: Host) -> None:
+def test_host_ports_restricts_application_that_starts_later(host: Host) -> None:
     allowed = f"--host-ports={DATABASE},{APPLICATION}"
     late = host.start("late", "--port=8082", "--transparent", allowed)
     by_port = {DATABASE: "204", CACHE: REFUSED, APPLICATION: REFUSED}
@@ -200,7 +200,7 @@ def test_the_application_has_no_privileges(host: Host) -> None:
     assert "runs as" not in host.guest.log()
     setting = "/proc/sys/net/ipv4/ip_unprivileged_port_start"
     lowest = subprocess.check_output([*inside(application(host.guest)), "cat", setting])
-    assert int(lowest) == 0, "it can listen on its port 80"
+    assert int(lowest) == 0, "the application must be able to bind port 80"
 
 
 def test_the_application_cannot_open_keys_or_admin_sockets(host: Host) -> None:
@@ -209,7 +209,7 @@ def test_the_application_cannot_open_keys_or_admin_sockets(host: Host) -> None:
     folders = [*host.directory.glob("kvstore-guest-*"), *host.directory.glob("kvstore-payment-*")]
     assert len(folders) == 2
     for folder in folders:
-        # Relative paths leave out pytest's directories, which are private as well.
+        # Relative paths bypass pytest's directories, which are also private.
         admin = (
             "curl",
             "-s",
@@ -234,7 +234,7 @@ def test_no_resource_can_name_the_key_of_a_workload(host: Host) -> None:
 
 
 def test_killed_agents_leave_no_key_and_no_application(host: Host) -> None:
-    """This test ends the agents, so it comes last."""
+    """Must run last, because it kills the agents."""
     guest = application(host.guest)
     host.payment.close()
     until(lambda: not any(host.directory.glob("kvstore-payment-*")), "its key is removed")

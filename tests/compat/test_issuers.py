@@ -1,4 +1,4 @@
-"""Sidecars and gateways take tokens by the keys that their issuers publish."""
+"""Tests that sidecars and gateways validate JWTs with the keys that the issuers publish."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ spec:
 
 
 def status(port: int, headers: dict[str, str]) -> int:
-    """The status that a caller gets."""
+    """Sends a request and returns its status, or 0 if the connection fails."""
     try:
         return ask(("127.0.0.1", port), "/", {"host": "payment.lb.kv.local", **headers}).status
     except OSError:
@@ -62,7 +62,7 @@ def status(port: int, headers: dict[str, str]) -> int:
 
 
 @pytest.mark.parametrize("service", ["payment", "gateway"])
-def test_keys_are_found_from_the_issuer(tmp_path: Path, service: str) -> None:
+def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
     envoy()
     port, edge, late = free_ports(3)
     issuer = Issuer()
@@ -81,7 +81,9 @@ def test_keys_are_found_from_the_issuer(tmp_path: Path, service: str) -> None:
             text = TOKENS.format(service=service, first=issuer.name, second=missing)
             assert client.call(mesh.apply({"tokens.yaml": text})).accepted
             until(
-                lambda: status(edge, issuer.bearer()) == 200, "its token is taken", timeout_s=30.0
+                lambda: status(edge, issuer.bearer()) == 200,
+                "the token is accepted",
+                timeout_s=30.0,
             )
             assert status(edge, {}) == 403
             stranger = Issuer()
@@ -93,17 +95,25 @@ def test_keys_are_found_from_the_issuer(tmp_path: Path, service: str) -> None:
                 found = client.call(mesh.explain(service)).findings
                 return "\n".join(f"{each.passes} {each.text}" for each in found)
 
-            until(lambda: client.registry.get_instances(service), "it is registered")
-            # The other issuer does not answer yet. Everybody hears why its tokens are refused.
+            until(lambda: client.registry.get_instances(service), "the instance is registered")
+            # The second issuer is not running yet. `explain` and the log both report the cause.
             why = f"tokens from {missing} get a 401 because its keys are not loaded: /.well-known/"
-            until(lambda: why in explained(), "explain tells the reason")
+            until(lambda: why in explained(), "explain reports the cause")
             assert f"True the keys of {issuer.name} are loaded" in explained()
             assert f"rejects tokens from {missing} (401)" in agents[0].log()
             assert "Connection refused" in agents[0].log()
-            assert "Jwks" not in agents[0].log(), "Envoy would repeat it without the reason"
+            assert "Jwks" not in agents[0].log(), (
+                "Envoy's own message omits the cause and must be filtered"
+            )
             others.append(Issuer(late, path="/realms/late"))
-            until(lambda: status(edge, others[-1].bearer()) == 200, "its token is taken, too")
-            until(lambda: f"True the keys of {missing} are loaded" in explained(), "it is reported")
+            until(
+                lambda: status(edge, others[-1].bearer()) == 200,
+                "the second issuer's token is accepted",
+            )
+            until(
+                lambda: f"True the keys of {missing} are loaded" in explained(),
+                "explain reports the loaded keys",
+            )
             assert status(edge, issuer.bearer()) == 200
         finally:
             for agent in agents:
@@ -116,7 +126,7 @@ def test_keys_are_found_from_the_issuer(tmp_path: Path, service: str) -> None:
 
 @contextmanager
 def keeping(socket: Path) -> Iterator[None]:
-    """An agent's part, in a thread."""
+    """Runs the agent's JWKS server in a thread."""
     loop = asyncio.new_event_loop()
     ending: list[asyncio.Task[None]] = []
 
@@ -127,7 +137,7 @@ def keeping(socket: Path) -> Iterator[None]:
     thread = threading.Thread(target=loop.run_until_complete, args=(keep(),))
     thread.start()
     try:
-        until(socket.exists, "the keeper listens")
+        until(socket.exists, "the JWKS server is listening")
         yield
     finally:
         loop.call_soon_threadsafe(ending[0].cancel)
@@ -145,7 +155,7 @@ MALFORMED = (
 
 
 @pytest.mark.patches
-def test_keys_are_replaced_and_revoked_next_to_malformed_ones(
+def test_key_rotation_and_revocation_with_malformed_rules_present(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokens, "AGENT_KEYS_MS", 1_000)
@@ -165,11 +175,11 @@ def test_keys_are_replaced_and_revoked_next_to_malformed_ones(
     sidecar = Envoy(tmp_path, discovery, node, "shop/payment/1")
     try:
         with keeping(tmp_path / "keys.sock"):
-            until(lambda: status(port, issuer.bearer()) == 200, "the key is known")
+            until(lambda: status(port, issuer.bearer()) == 200, "the key is loaded")
             old = issuer.bearer()
             issuer.renew("two")
-            until(lambda: status(port, issuer.bearer()) == 200, "the new key is known")
-            until(lambda: status(port, old) == 401, "the old key is forgotten")
+            until(lambda: status(port, issuer.bearer()) == 200, "the new key is loaded")
+            until(lambda: status(port, old) == 401, "the old key is evicted")
             for at in range(len(MALFORMED)):
                 assert status(port, issuer.bearer(iss=f"malformed-{at}")) == 401
             used = (issuer.bearer(), issuer.bearer(iss="by-uri"))

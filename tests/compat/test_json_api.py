@@ -1,7 +1,7 @@
-"""The same JSON requests to etcd and to us: equal status, headers that count, and equal objects.
+"""Compares the status, relevant headers and body of JSON API responses from etcd and kvstore.
 
-Ids, terms, sizes and versions are replaced first. Parsers word their errors differently, and so did
-etcd over the years: of an error that is the parser's, only status and code are compared.
+IDs, terms, sizes and versions are replaced first. Parser errors are worded differently, even
+between etcd versions, so only their status and code are compared.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ UNLIKE = {
     "dbSize", "dbSizeInUse", "dbSizeQuota", "version", "storageVersion", "downgradeInfo", "hash",
     "hash_revision", "compact_revision", "peerURLs", "clientURLs",
 }  # fmt: skip
-"""Fields whose values no two clusters, or no two versions, share."""
+"""Fields whose values differ between clusters or versions."""
 
 
 class Ask(NamedTuple):
-    """One request; `lines` answers are read of a stream that stays open."""
+    """A request. For a streaming call, `lines` is the number of responses to read."""
 
     path: str
     body: str = ""
@@ -48,7 +48,7 @@ class Ask(NamedTuple):
     headers: dict[str, str] = {}
     lines: int = 0
     parsers: bool = False
-    """An error that the parser words."""
+    """Whether the expected error message comes from the JSON parser."""
 
 
 def b64(text: str) -> str:
@@ -89,7 +89,7 @@ SCRIPT = (
     Ask("/v3/election/observe", f'{{"name":"{A}"}}', headers={"Grpc-Timeout": "100m"}),
     Ask("/v3/election/observe", "[", parsers=True),
     Ask("/v3/lease/keepalive", '{"ID":"1"}'),
-    # Others
+    # Other calls
     Ask("/v3/cluster/member/list", "{}"),
     Ask("/v3/cluster/member/remove", '{"ID":5}'),
     Ask("/v3/maintenance/status", "{}"),
@@ -101,7 +101,7 @@ SCRIPT = (
     Ask("/v3/auth/authenticate", '{"name":"a","password":"b"}'),
     Ask("/v3/lock/unlock", f'{{"key":"{A}"}}'),
     Ask("/v3/election/leader", f'{{"name":"{B}"}}'),
-    # Translations
+    # JSON encoding
     Ask("/v3/kv/range", '{"key":"YQ","limit":5}'),
     Ask("/v3/kv/range", '{"key":"YQ","limit":1.5}', parsers=True),
     Ask("/v3/kv/range", '{"key":"YQ","limit":"1e1","new":[{}],"revision":null}'),
@@ -136,7 +136,7 @@ SCRIPT = (
 
 
 def plain(value: Any) -> Any:
-    """An object without what must differ."""
+    """Returns the value with the cluster-specific fields replaced by a placeholder."""
     if isinstance(value, dict):
         unlike = UNLIKE | {"ID"} if "peerURLs" in value else UNLIKE
         return {
@@ -147,7 +147,7 @@ def plain(value: Any) -> Any:
 
 
 def answer(server: Server, ask: Ask) -> dict[str, Any]:
-    """What counts of the answer."""
+    """Sends a request and returns the parts of the response that are compared."""
     connection = http.client.HTTPConnection("127.0.0.1", server.client_port, timeout=10)
     connection.request(ask.method, ask.path, ask.body.encode() or None, ask.headers)
     said = connection.getresponse()
@@ -177,10 +177,10 @@ def version_of(etcd: str) -> tuple[int, ...]:
     return int(found[1]), int(found[2])
 
 
-def test_etcd_and_we_answer_json_alike(tmp_path: Path) -> None:
+def test_json_responses_match_etcd(tmp_path: Path) -> None:
     etcd = require("etcd")
     if version_of(etcd) < (3, 6):
-        pytest.skip("etcd is older than 3.6, which answers errors in another form")
+        pytest.skip("etcd before 3.6 uses a different error format")
     theirs = answers((etcd,), tmp_path / "etcd")
     ours = answers(KVSTORE, tmp_path / "ours")
     unlike = [

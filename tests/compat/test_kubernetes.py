@@ -1,4 +1,4 @@
-"""A real Kubernetes API server keeps its objects in our cluster, whose leader dies meanwhile."""
+"""Tests a real Kubernetes API server that uses kvstore as its etcd, including a leader failover."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ pytestmark = [pytest.mark.compat, pytest.mark.slow]
 
 VERSION = "1.37.3"
 LIBRARIES = "v0.37.3"
-"""Of Kubernetes' own libraries, which its go.mod names without a version."""
+"""The version of Kubernetes' staging modules, which its go.mod lists without one."""
 PACKAGE = "k8s.io/kubernetes/cmd/kube-apiserver"
 MAPS = "/api/v1/namespaces/shop/configmaps"
 CLIENTS = 8
 
 
 def kube_apiserver() -> str:
-    """The binary: KUBE_APISERVER, the one on PATH, or built by Go (once, some ten minutes)."""
+    """Returns the binary from KUBE_APISERVER or PATH, or builds it once (about ten minutes)."""
     if found := os.environ.get("KUBE_APISERVER") or shutil.which("kube-apiserver"):
         return found
     directory = ROOT / "build" / "kubernetes" / VERSION
@@ -75,7 +75,8 @@ class Api:
     """One client's connection to the API server."""
 
     def __init__(self, port: int, timeout_s: float = 60.0) -> None:
-        trusting = ssl._create_unverified_context()  # its certificate is made as it starts
+        # the server generates its certificate at startup
+        trusting = ssl._create_unverified_context()
         self._connection = http.client.HTTPSConnection(
             "127.0.0.1", port, timeout=timeout_s, context=trusting
         )
@@ -87,7 +88,7 @@ class Api:
         return self._connection.getresponse()
 
     def ask(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
-        """The status, and the document in the answer."""
+        """Sends a request and returns the status and the decoded body."""
         try:
             answer = self.open(method, path, body)
             text = answer.read()
@@ -97,19 +98,19 @@ class Api:
         return answer.status, json.loads(text) if text.startswith(b"{") else text
 
     def create(self, path: str, document: Any) -> None:
-        """Until it is there, as a controller would."""
+        """Creates an object, retrying as a controller would."""
 
         def created() -> bool:
             status, said = self.ask("POST", path, document)
             assert status < 500 or status in (500, 503, 504), said
-            return status in (200, 201, 409)  # 409: the try before had arrived
+            return status in (200, 201, 409)  # 409: an earlier attempt succeeded
 
         until(created, f"{document['metadata']['name']} is created", timeout_s=60)
 
 
 @contextmanager
 def api_server(endpoints: Sequence[str], directory: Path) -> Iterator[int]:
-    """Its port, once it is ready."""
+    """Runs an API server and yields its port once it is ready."""
     binary, openssl = kube_apiserver(), require("openssl")
     (port,) = free_ports(1)
     key, public = directory / "sa.key", directory / "sa.pub"
@@ -179,7 +180,8 @@ def pages(api: Api, limit: int) -> Iterator[list[Any]]:
 
 @pytest.fixture(scope="module")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, int]]:
-    """An API server whose objects are in a cluster of ours, and a second cluster as a registry."""
+    """Yields a registry cluster and the port of an API server that is backed by a second
+    cluster."""
     directory = tmp_path_factory.mktemp("kubernetes")
     with (
         make_cluster(directory / "objects") as objects,
@@ -190,8 +192,8 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Clust
 
 
 @pytest.mark.timeout(1_200)
-def test_the_examples_are_taken_as_they_are(kubernetes: tuple[Cluster, int]) -> None:
-    """The API server checks every field. What was applied first is there for the next ones."""
+def test_example_manifests_are_accepted(kubernetes: tuple[Cluster, int]) -> None:
+    """The API server validates every field. Later manifests can depend on earlier ones."""
     api = Api(kubernetes[1])
     for file in sorted((ROOT / "examples" / "kubernetes").glob("*.yaml"), reverse=True):
         for document in yaml.safe_load_all(file.read_text()):
@@ -200,7 +202,7 @@ def test_the_examples_are_taken_as_they_are(kubernetes: tuple[Cluster, int]) -> 
 
 
 def place_of(document: Any) -> str:
-    """The path at which objects of this kind are made."""
+    """Returns the collection path for objects of this kind."""
     version, kind = document["apiVersion"], document["kind"].lower()
     start = f"/apis/{version}" if "/" in version else f"/api/{version}"
     plural = kind[:-1] + "ies" if kind.endswith("y") else kind + "s"
@@ -209,8 +211,8 @@ def place_of(document: Any) -> str:
 
 
 @pytest.mark.timeout(1_200)
-def test_services_are_on_both_sides(kubernetes: tuple[Cluster, int], tmp_path: Path) -> None:
-    """Pods are played by their EndpointSlices, for nobody runs them here."""
+def test_services_sync_in_both_directions(kubernetes: tuple[Cluster, int], tmp_path: Path) -> None:
+    """EndpointSlices stand in for pods, because there is no kubelet."""
     registry, port = kubernetes
     api = Api(port)
     api.create("/api/v1/namespaces", {"metadata": {"name": "both"}})
@@ -266,23 +268,26 @@ users: [{{name: u, user: {{token: secret}}}}]
                 for endpoint in each["endpoints"]
             ]
 
-        until(lambda: endpoints() == [["10.2.0.1"]], "pods can call it", timeout_s=60)
+        until(
+            lambda: endpoints() == [["10.2.0.1"]],
+            "the instance is published to Kubernetes",
+            timeout_s=60,
+        )
         service = api.ask("GET", f"{services}/payment")[1]
         assert service["spec"]["clusterIP"]
         client.registry.drain("payment", "p", namespace="both")
         until(lambda: not _ready(api, slices), "it drains", timeout_s=60)
         assert api.ask("DELETE", f"{slices}/cart-1")[0] == 200
-        until(lambda: registered() == [], "the pod is gone", timeout_s=60)
+        until(lambda: registered() == [], "the pod is deregistered", timeout_s=60)
         client.registry.deregister("payment", "p", namespace="both")
-        until(lambda: api.ask("GET", f"{services}/payment")[0] == 404, "so is the Service")
+        until(lambda: api.ask("GET", f"{services}/payment")[0] == 404, "the Service is deleted")
         assert api.ask("GET", f"{services}/cart")[0] == 200
         assert agent.poll() is None
 
 
 @pytest.mark.timeout(1_200)
-def test_an_api_server_moves_over_with_its_etcds_file(tmp_path: Path) -> None:
-    """It goes on as if nothing had happened: with the same versions of its objects, and its
-    clients' watches."""
+def test_api_server_migrates_from_etcd_database(tmp_path: Path) -> None:
+    """Resource versions are preserved, and clients can resume their watches."""
     etcd = kept_go("etcd", "go.etcd.io/etcd/server/v3")
     with running_etcd(program=etcd) as old:
         with api_server([old.address], tmp_path) as port:
@@ -318,7 +323,7 @@ def test_an_api_server_moves_over_with_its_etcds_file(tmp_path: Path) -> None:
 
 
 def _ready(api: Api, slices: str) -> list[Any]:
-    """The endpoints made by the agent that take new calls."""
+    """Returns the ready endpoints in the EndpointSlices that the agent manages."""
     found = api.ask("GET", f"{slices}?labelSelector=app.kubernetes.io/managed-by=kvstore")[1]
     return [
         endpoint
@@ -335,7 +340,7 @@ def test_a_kubernetes_api_server(objects: int, tmp_path: Path) -> None:
     seen: Counter[str] = Counter()
 
     def watch(port: int) -> None:
-        # As a mirror or an operator does: from the beginning, for as long as it takes.
+        # A long-running watch from the beginning, as an operator would use.
         for line in Api(port, 3_600).open("GET", f"{MAPS}?watch=1&resourceVersion=0"):
             seen[json.loads(line)["type"]] += 1
 
@@ -353,7 +358,11 @@ def test_a_kubernetes_api_server(objects: int, tmp_path: Path) -> None:
 
         with ThreadPoolExecutor(CLIENTS) as pool:
             filling = [pool.submit(fill, first) for first in range(CLIENTS)]
-            until(lambda: seen["ADDED"] > objects // 2, "half of them", timeout_s=1_200)
+            until(
+                lambda: seen["ADDED"] > objects // 2,
+                "half of the objects are created",
+                timeout_s=1_200,
+            )
             kill_the_leader(cluster)
             for each in filling:
                 each.result()
@@ -364,6 +373,6 @@ def test_a_kubernetes_api_server(objects: int, tmp_path: Path) -> None:
         for name in names[:20]:
             assert api.ask("PATCH", f"{MAPS}/{name}", {"data": {"k": "new"}})[0] == 200
             assert api.ask("DELETE", f"{MAPS}/{name}")[0] == 200
-        until(lambda: seen["DELETED"] == 20, "the watch sees it all")
+        until(lambda: seen["DELETED"] == 20, "the watch receives all deletions")
         assert seen == {"ADDED": objects, "MODIFIED": 20, "DELETED": 20}
         assert sum(len(page) for page in pages(api, 500)) == objects - 20

@@ -1,4 +1,4 @@
-"""Programs that know all three members go on when the one that they talk to is killed."""
+"""Tests that clients configured with all three members fail over when their member is killed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NAME = "payment.default.svc.kv.local"
 
 @pytest.fixture(scope="module")
 def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, list[int]]]:
-    """They run, and answer DNS at these ports."""
+    """Yields a running cluster and the DNS port of each member."""
     cluster = make_cluster(tmp_path_factory.mktemp("members"), size=3)
     ports = free_ports(3)
     for server, port in zip(cluster.servers, ports, strict=True):
@@ -37,7 +37,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster,
 
 
 def test_etcdctl(members: tuple[Cluster, list[int]], tmp_path: Path) -> None:
-    """Its watch and its lock outlive every member; each new command finds one that lives."""
+    """A watch and a lock survive the loss of each member, and new commands find a live one."""
     cluster, _ = members
     etcdctl = [require("etcdctl"), f"--endpoints={cluster.endpoints}"]
     watching, locking = tmp_path / "watching", tmp_path / "locking"
@@ -51,12 +51,12 @@ def test_etcdctl(members: tuple[Cluster, list[int]], tmp_path: Path) -> None:
         started([*etcdctl, "lock", "losing-lock"], locking, ETCDCTL_API="3") as lock,
     ):
         until(lambda: puts("0") and "\n0\n" in watching.read_text(), "it watches")
-        until(locking.read_text, "it has the lock")
+        until(locking.read_text, "etcdctl holds the lock")
         for number, server in enumerate(cluster.servers, 1):
             server.kill()
-            until(lambda value=f"{number}": puts(value), "another member takes it")
+            until(lambda value=f"{number}": puts(value), "another member accepts the write")
             server.start()
-            until(lambda line=f"\n{number}\n": line in watching.read_text(), "the watch goes on")
+            until(lambda line=f"\n{number}\n": line in watching.read_text(), "the watch resumes")
         assert lock.poll() is None, locking.read_text()
         with Client(cluster.endpoints) as client:
             assert client.get(locking.read_text().split()[0]) is not None
@@ -78,9 +78,9 @@ def test_a_stub_resolver(members: tuple[Cluster, list[int]]) -> None:
         Client(cluster.endpoints) as client,
         client.registry.register("payment", id="one", address="10.0.1.6", port=8080),
     ):
-        until(finds, "it finds the instance")
-        cluster.servers[0].kill()  # which it asks first
-        until(finds, "it asks another one")
+        until(finds, "the name resolves")
+        cluster.servers[0].kill()  # the resolver's first name server
+        until(finds, "the resolver fails over")
         cluster.servers[0].start()
 
 
@@ -106,8 +106,10 @@ listen payment
 
 
 def test_haproxy_by_dns(members: tuple[Cluster, list[int]], tmp_path: Path) -> None:
-    """It asks all members at once, and takes the first answer. Here the instances share an
-    address."""
+    """HAProxy queries all members in parallel and uses the first response.
+
+    The instances share one IP address.
+    """
     cluster, ports = members
     (port,) = free_ports(1)
     settings = tmp_path / "haproxy.cfg"
@@ -135,11 +137,13 @@ def test_haproxy_by_dns(members: tuple[Cluster, list[int]], tmp_path: Path) -> N
 
         register("first")
         ending.enter_context(started([require("haproxy"), "-f", str(settings)], tmp_path / "log"))
-        until(lambda: answers() == {"first"}, "it finds the instance")
+        until(lambda: answers() == {"first"}, "haproxy discovers the instance")
         leader = leader_of(cluster)
         follower = next(each for each in cluster.servers if each is not leader)
         follower.kill()
         register("second")
         register("third")
-        until(lambda: answers() == {"first", "second", "third"}, "it finds the new ones, too")
+        until(
+            lambda: answers() == {"first", "second", "third"}, "haproxy discovers the new instances"
+        )
         follower.start()

@@ -1,4 +1,4 @@
-"""etcdctl make-mirror moves data between etcd and us, both ways, while it changes."""
+"""Tests `etcdctl make-mirror` from etcd to kvstore and back while the data changes."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def contents(rpc: Rpc) -> dict[bytes, bytes]:
 
 
 def count(rpc: Rpc) -> int:
-    """Cheap enough to be asked over and over."""
+    """Returns the number of keys. Cheap enough for polling."""
     found: int = rpc.range(b"\0", b"\0", count_only=True).count
     return found
 
 
 def fill(rpc: Rpc) -> None:
-    """More keys than etcdctl copies at once, a hundred with each call."""
+    """Writes more keys than etcdctl copies in one batch, 100 per transaction."""
     for hundred in range(11):
         txn = rpc_pb2.TxnRequest()
         for number in range(100 * hundred, 100 * (hundred + 1)):
@@ -61,7 +61,7 @@ def test_mirror(direction: str, tmp_path: Path) -> None:
             here.put("new/2", "x")
             here.delete("new/2")
             here.delete("old/", "old/00100")
-            until(lambda: count(there) == 1001, "a copy of the changes", timeout_s=30)
+            until(lambda: count(there) == 1001, "the changes are mirrored", timeout_s=30)
             assert mirror.poll() is None, mirror.stderr and mirror.stderr.read()
         finally:
             mirror.kill()

@@ -1,4 +1,4 @@
-"""A real Envoy and a real gRPC program follow the registry of a cluster."""
+"""Tests that a real Envoy and a real gRPC client receive registry changes from a cluster."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.web_programs import Answer, Program, ask
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 
 SERVICES = 1_000
-"""That nobody calls."""
+"""The number of additional services that no client uses."""
 
 
 class World:
-    """A cluster, two services of two instances, and two programs that call them."""
+    """A cluster, two services with two instances each, an Envoy and a proxyless gRPC client."""
 
     def __init__(self, directory: Path, servers: list[Server]) -> None:
         self.servers = servers
@@ -70,7 +70,7 @@ class World:
         self.rpc.put(f"/kvstore/services/default/{service}/{name}", json.dumps(value))
 
     def drain(self, service: str, name: str, *, undo: bool = False) -> Any:
-        """Returns when everybody who calls it knows."""
+        """Drains an instance and waits until all of the service's clients have acknowledged it."""
         request = pb.DrainRequest(
             name=pb.InstanceName(service=service, id=name),
             wait=pb.WaitForSubscribers(timeout_ms=10_000),
@@ -80,7 +80,7 @@ class World:
         return pb.DrainResponse.FromString(call(request.SerializeToString())).acknowledged
 
     def answers(self, count: int = 20) -> set[str]:
-        """Instances are drawn: one of two is left out by chance once in 500,000 times."""
+        """Returns the instances that respond. Random balancing misses one 1 time in 500,000."""
         return {ask(self.calls).program for _ in range(count)}
 
     def by_proxy(self, host: str) -> Answer:
@@ -98,31 +98,31 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 
 def soon(condition: Callable[[], bool], what: str) -> None:
-    """It takes some milliseconds; a machine that is busy may need longer."""
+    """Waits for a condition and prints the delay: a few milliseconds unless the host is loaded."""
     began = time.monotonic()
     until(condition, what)
     print(f"{what}: {1000 * (time.monotonic() - began):.0f} ms")
 
 
-def test_a_drained_instance_gets_no_request_once_that_is_acknowledged(world: World) -> None:
+def test_drained_instance_receives_no_requests_after_ack(world: World) -> None:
     assert world.answers() == {"a", "b"}
-    # The first one alone until there is a connection to the other.
-    until(lambda: set(world.caller.call("shop", 10)) == {"a", "b"}, "both are called")
+    # gRPC uses only the first instance until it has connected to the second.
+    until(lambda: set(world.caller.call("shop", 10)) == {"a", "b"}, "both instances respond")
     acknowledged = world.drain("payment", "a")
-    # Envoy acknowledges when it has read a change, a moment before all its threads go by it.
+    # Envoy ACKs an update shortly before all its worker threads apply it.
     until(lambda: world.answers() == {"b"}, timeout_s=1)
     assert (acknowledged.complete, acknowledged.acknowledged) == (True, 1)
     acknowledged = world.drain("shop", "a")
-    # So does gRPC.
+    # gRPC also ACKs before it applies the update.
     until(lambda: set(world.caller.call("shop", 10)) == {"b"}, timeout_s=1)
     assert (acknowledged.complete, acknowledged.acknowledged) == (True, 1)
     assert world.drain("payment", "a", undo=True).complete
     until(lambda: world.answers() == {"a", "b"}, timeout_s=1)
 
 
-def test_a_proxy_holds_what_its_program_calls(world: World) -> None:
+def test_proxy_loads_only_clusters_that_its_application_uses(world: World) -> None:
     for number in range(4):
-        # There is nobody at that address; what counts is that it is looked for there.
+        # The request fails, but it makes Envoy fetch the cluster on demand.
         world.by_proxy(f"service-{number}")
     assert world.by_proxy("payment").program in "ab"
     names = {
@@ -136,7 +136,7 @@ def test_a_proxy_holds_what_its_program_calls(world: World) -> None:
     }
 
 
-def test_a_document_changes_what_callers_get(world: World) -> None:
+def test_resource_change_reaches_clients(world: World) -> None:
     document = {
         "apiVersion": "networking.istio.io/v1",
         "kind": "VirtualService",
@@ -145,12 +145,12 @@ def test_a_document_changes_what_callers_get(world: World) -> None:
     }
     key = "/kvstore/mesh/virtualservice/default/payment"
     world.rpc.put(key, json.dumps(document))
-    soon(lambda: ask(world.calls).status == 418, "a document is in force")
+    soon(lambda: ask(world.calls).status == 418, "the VirtualService is applied")
     world.rpc.delete(key)
-    soon(lambda: ask(world.calls).status == 200, "… and not any more")
+    soon(lambda: ask(world.calls).status == 200, "the VirtualService is removed")
 
 
-def test_what_a_proxy_refuses_is_told_beside_the_document(world: World) -> None:
+def test_explain_attributes_nack_to_its_resource(world: World) -> None:
     def findings() -> list[str]:
         answer = client.call(mesh.explain("payment", "order"))
         return [each.text for each in answer.findings if each.topic == "proxies"]
@@ -160,19 +160,22 @@ def test_what_a_proxy_refuses_is_told_beside_the_document(world: World) -> None:
         "{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: ca}, spec: "
     )
     with Client(world.servers[1].endpoint, timeout=30) as client:
-        soon(lambda: findings() == ["1 of 1 callers have the latest configuration"], "all is well")
+        soon(
+            lambda: findings() == ["1 of 1 callers have the latest configuration"],
+            "the proxy is up to date",
+        )
         assert client.call(mesh.apply({"ca.yaml": f"{rule}{spec}}}"})).accepted
-        soon(lambda: len(findings()) > 1, "the proxy refuses it")
-        # A cluster of its own for the program's address, and one if it has asked for the name.
+        soon(lambda: len(findings()) > 1, "the proxy NACKs the update")
+        # One cluster for the service's local address, and another if it was requested by name.
         for text in findings()[1:]:
             assert "default/order/1 rejected " in text
             assert "generated from DestinationRule default/ca," in text
         assert world.answers() == {"a", "b"}
         client.call(mesh.delete([mesh.Name("dr", "ca")]))
-        soon(lambda: len(findings()) == 1, "the cause is gone")
+        soon(lambda: len(findings()) == 1, "the NACK is cleared")
 
 
-def test_a_member_that_dies_is_replaced_by_another_one(world: World) -> None:
+def test_proxy_fails_over_to_another_member(world: World) -> None:
     def member() -> str:
         found = world.envoy.ask("stats?filter=control_plane.identifier")
         return found.partition('"')[2].partition('"')[0]
@@ -181,9 +184,9 @@ def test_a_member_that_dies_is_replaced_by_another_one(world: World) -> None:
     (server,) = (each for each in world.servers if each.name == before)
     server.kill()
     assert world.answers() == {"a", "b"}
-    soon(lambda: member() not in ("", before), "another member steers the proxy")
+    soon(lambda: member() not in ("", before), "the proxy connects to another member")
     other = next(each for each in world.servers if each.running)
     rpc = Rpc(other.endpoint, timeout_s=20)
     rpc.delete("/kvstore/services/default/payment/a")
-    soon(lambda: world.answers() == {"b"}, "it tells the proxy of changes")
+    soon(lambda: world.answers() == {"b"}, "the proxy receives updates from it")
     rpc.close()

@@ -1,4 +1,4 @@
-"""Policies on an undeclared port of a shared Envoy, with a member or an agent of 96ce8cac."""
+"""Tests policies on an undeclared port of a shared Envoy, with a member or an agent of 96ce8cac."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def status(address: tuple[str, int], data: bytes) -> int:
 
 
 @pytest.mark.parametrize("old", ["member", "agent", "neither"])
-def test_policies_hold_on_an_undeclared_port(old: str, tmp_path: Path) -> None:
+def test_policies_are_enforced_on_an_undeclared_port(old: str, tmp_path: Path) -> None:
     sources = str(commits.require("96ce8cac", tmp_path / "old"))
     cluster = with_identities(tmp_path)
     if old == "member":

@@ -1,6 +1,5 @@
-"""nginx and haproxy follow a service by the templates of `examples/on-change`, as
-docs/how-to/config-templates.md
-says."""
+"""Tests the nginx and haproxy templates in `examples/on-change`, which
+docs/how-to/config-templates.md describes."""
 
 from __future__ import annotations
 
@@ -55,7 +54,7 @@ frontend callers
 
 @contextmanager
 def answering(name: str) -> Iterator[Instance]:
-    """An instance of payment that says its name."""
+    """Runs an instance of `payment` that responds with its name."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -75,7 +74,7 @@ def answering(name: str) -> Iterator[Instance]:
 
 
 def commands(proxy: str, port: int, directory: Path) -> tuple[list[str], list[str]]:
-    """What starts the proxy, and what has it read its files again."""
+    """Returns the commands that start and reload the proxy."""
     program = require(proxy)
     main = directory / "main"
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -97,7 +96,7 @@ def stop_haproxy(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("proxy", ["haproxy", "nginx"])
-def test_a_proxy_follows_a_service(proxy: str, tmp_path: Path) -> None:
+def test_proxy_is_reloaded_when_instances_change(proxy: str, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     start, reload = commands(proxy, port, tmp_path)
     template = next(EXAMPLES.glob(f"{proxy}.*"))
@@ -128,17 +127,19 @@ def test_a_proxy_follows_a_service(proxy: str, tmp_path: Path) -> None:
             stack.callback(process.wait, 30)
             stack.callback(process.terminate)
             if command is start:
-                until(lambda: answer() in ("502", "503"), f"{proxy} has nobody to ask")
+                until(
+                    lambda: answer() in ("502", "503"), f"{proxy} reports that it has no backends"
+                )
                 if proxy == "haproxy":
                     assert process.wait(30) == 0  # It has written its PID file.
 
         client.registry.register_instance(one)
-        until(lambda: answer() == "one", "the first instance is called")
+        until(lambda: answer() == "one", "the first instance responds")
         client.registry.register_instance(two)
-        until(lambda: {answer(), answer()} == {"one", "two"}, "both are called")
+        until(lambda: {answer(), answer()} == {"one", "two"}, "both instances respond")
         drained = client.registry.drain("payment", "one", wait=20)
-        # Whoever waits for the drain waits for the proxy's new file and its reload.
+        # Waiting for the drain includes rendering the new file and reloading the proxy.
         assert drained.acknowledged is not None
         assert drained.acknowledged.complete
         assert one.target not in out.read_text()
-        until(lambda: answer() == answer() == "two", "only the other one is called")
+        until(lambda: answer() == answer() == "two", "only the remaining instance responds")

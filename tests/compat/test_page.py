@@ -1,4 +1,4 @@
-"""The page in Debian's Chromium, served by members in this process."""
+"""Tests of the web UI in Debian's Chromium, served by in-process members."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from tests.unit.store.node.on_loop import on_loop
 pytestmark = pytest.mark.compat
 
 MARKUP = "<img src=x onerror=alert(1)> & <b>بطيء</b> 太慢 🐌"
-"""What users write stays text."""
+"""User input that must be rendered as text."""
 
 
 @asynccontextmanager
 async def looking(opened: Doors, path: str = "", **how: int | bool) -> AsyncIterator[Tab]:
-    """Opens a page; afterwards nothing has failed in it, and it has asked nobody else."""
+    """Opens the web UI, and asserts on exit that it had no errors and made no external requests."""
     url = next(iter(opened.urls.values()))
     async with browser() as chromium:
         tab = await chromium.open(f"{url}/#/{path}", **how)  # type: ignore[arg-type]
@@ -46,7 +46,7 @@ async def looking(opened: Doors, path: str = "", **how: int | bool) -> AsyncIter
 
 
 @on_loop
-async def test_what_changes_is_seen_at_once_and_text_stays_text(tmp_path: Path) -> None:
+async def test_live_updates_and_markup_escaping(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as opened, looking(opened) as tab:
         await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
@@ -124,8 +124,8 @@ SEEN = """new MutationObserver(() => {
 @pytest.mark.nightly
 @pytest.mark.parametrize("services", [0, 3, 2000])
 @partial(on_loop, limit_s=300)
-async def test_every_view_of_few_and_many(tmp_path: Path, services: int) -> None:
-    """On a desk and on a telephone, light and dark: nothing fails, and nothing is cut off."""
+async def test_every_view_with_few_and_many_services(tmp_path: Path, services: int) -> None:
+    """Checks for errors and overflow at desktop and phone sizes, in light and dark mode."""
     require("chromium")
     async with site(tmp_path) as opened:
         registry = await opened.world.leader()
@@ -167,13 +167,13 @@ async def test_every_view_of_few_and_many(tmp_path: Path, services: int) -> None
                 wanted = "9 of 10" if at % 2 == 0 else "10 instances"
                 shown = "document.querySelector('a[href$=\"services/s-1\"] .amount').innerText"
                 changes.append(await tab.until(f"{shown} == '{wanted}' && Date.now()") - before)
-            print(f"first view: {min(firsts):.0f} ms, a change: {min(changes):.0f} ms")
+            print(f"first render: {min(firsts):.0f} ms, update: {min(changes):.0f} ms")
             assert min(firsts) < within_s(0.3) * 1000
             assert min(changes) < within_s(0.2) * 1000
 
 
 async def answer(tab: Tab, title: str, text: str = "") -> None:
-    """What one does with a question of the page."""
+    """Waits for a dialog, optionally types text into it, and confirms it."""
     await tab.until(f"document.querySelector('dialog h2')?.innerText == '{title}'")
     if text:
         await tab.type(text)
@@ -183,7 +183,7 @@ async def answer(tab: Tab, title: str, text: str = "") -> None:
 
 @pytest.mark.nightly
 @on_loop
-async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
+async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> None:
     require("chromium")
     with wall_clock() as clock:
         async with site(tmp_path) as opened:
@@ -197,14 +197,14 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
                     "(({x, y, width}) => [x, y, width])"
                     "(document.querySelector('.strip').getBoundingClientRect())"
                 )
-                # 27 of 60 minutes ago three were down.
+                # Three instances were down 27 minutes ago, in a 60-minute timeline.
                 await tab.mouse("mousePressed", x + width * 0.9, y + 20)
                 await tab.mouse("mouseMoved", x + width * 33 / 60, y + 20)
                 await tab.until(f"{heading}?.includes('7 of 10 instances were routable')")
                 await tab.mouse("mouseReleased", x + width * 33 / 60, y + 20)
                 reasons = "[...document.querySelectorAll('.out .why')].map(each => each.innerText)"
                 assert await tab.run(reasons) == ["check ready failed: HTTP 503"] * 3
-                # Who gets the link sees the same.
+                # The URL reproduces the same view.
                 link = await tab.run("location.href")
                 assert "at=" in link
                 await tab.go("about:blank")
@@ -221,7 +221,7 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
                 await answer(tab, "Drain payment-1?", "new disk")
                 await tab.until(f"{heading} == '7 of 10 instances are routable'")
                 await tab.until("document.body.innerText.includes('drained')")
-                # The whole hour is not read again for that.
+                # The update must not reload the full hour of history.
                 assert [each for each in tab.asked if "/history?" in each and "at=" in each] == []
                 await tab.click(".actions .main")
                 await tab.until(f"{heading} == '8 of 10 instances are routable'")
@@ -229,7 +229,7 @@ async def test_one_looks_back_and_takes_an_instance_out(tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 @on_loop
-async def test_keys_are_written_after_a_question_and_by_who_may(tmp_path: Path) -> None:
+async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as opened:
         node = (await opened.world.leader()).node
@@ -245,7 +245,7 @@ async def test_keys_are_written_after_a_question_and_by_who_may(tmp_path: Path) 
             await tab.type("wrong")
             await tab.press("Enter")
             await tab.until("document.querySelector('.login-error').innerText")
-            tab.complaints.clear()  # of the answer 401
+            tab.complaints.clear()  # caused by the 401 response
             await tab.run("document.querySelector('input[name=password]').select()")
             await tab.type("alice")
             await tab.press("Enter")
@@ -270,7 +270,7 @@ async def test_keys_are_written_after_a_question_and_by_who_may(tmp_path: Path) 
             await answer(tab, "Delete config/b?#%/c?")
             await tab.until("!document.querySelector('.key-panel')")
             assert not (await get(node, b"config/b?#%/c")).kvs
-            tab.complaints.clear()  # of the answer 404
+            tab.complaints.clear()  # caused by the 404 response
 
             await tab.click("a[href*='%FF']")
             await tab.until(f"{value}?.includes('big')")
@@ -309,7 +309,7 @@ LEFT = """(async () => {
   window.fetch = fetch;
   return JSON.stringify(followed);
 })()"""
-"""The answer about a key comes when nobody looks at that any more."""
+"""A script in which the response for a key arrives after the user has closed its panel."""
 
 
 PACED = """(async () => {
@@ -335,7 +335,7 @@ PACED = """(async () => {
 
 @pytest.mark.nightly
 @on_loop
-async def test_an_open_page_misses_nothing_and_notices_that_there_are_users(tmp_path: Path) -> None:
+async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as opened, looking(opened) as tab:
         await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
@@ -347,4 +347,4 @@ async def test_an_open_page_misses_nothing_and_notices_that_there_are_users(tmp_
         registry = await opened.world.leader()
         await register(registry.node, payment(1, ttl_s=60))
         await tab.until("document.activeElement?.name == 'user'")
-        tab.complaints.clear()  # of the answers 401
+        tab.complaints.clear()  # caused by the 401 responses

@@ -1,5 +1,5 @@
-"""Patroni keeps PostgreSQL and a replica, and asks the cluster who leads: by etcd's JSON API, or as
-if it were Consul."""
+"""Tests Patroni's PostgreSQL failover with kvstore as its DCS, through the etcd JSON and Consul
+APIs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(900)]
 LIBRARIES = ("patroni[etcd3,consul]==4.1.5", "psycopg>=3.2")
 FILES = {"cacert", "cert", "key"}
 Store = dict[str, dict[str, Any]]
-"""Where Patroni keeps its state, as its settings say it."""
+"""The section of Patroni's configuration that selects the DCS."""
 # PostgreSQL refuses to run as root.
 SOMEBODY: dict[str, Any] = (
     {} if os.geteuid() else {"user": "nobody", "group": "nogroup", "extra_groups": []}
@@ -39,7 +39,7 @@ SOMEBODY: dict[str, Any] = (
 
 
 def programs_of_postgresql() -> Path:
-    """Where Debian has them, whatever the version."""
+    """Returns the directory of Debian's PostgreSQL binaries, for any version."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
     if not found:
         install("postgresql")
@@ -48,18 +48,18 @@ def programs_of_postgresql() -> Path:
 
 
 def interpreter() -> str:
-    """A Python that the user without rights may start: ours can lie in a closed directory."""
+    """Returns a Python that the unprivileged user can run; `sys.executable` may be inaccessible."""
     for candidate in (sys.executable, "/usr/bin/python3"):
         try:
             subprocess.run([candidate, "-c", ""], check=True, cwd="/", **SOMEBODY)
         except (OSError, subprocess.CalledProcessError):
             continue
         return candidate
-    pytest.skip("no Python that a user without rights may start")
+    pytest.skip("no Python interpreter is accessible to an unprivileged user")
 
 
 class Member:
-    """One PostgreSQL server and the Patroni that looks after it."""
+    """A PostgreSQL server and the Patroni process that manages it."""
 
     def __init__(self, name: str, place: Path, store: Store) -> None:
         self.name = name
@@ -80,7 +80,7 @@ class Member:
             },
             **store,
             "bootstrap": {
-                # The shortest that Patroni allows.
+                # The minimum values that Patroni allows.
                 "dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 5},
                 "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "no-sync"],
             },
@@ -98,7 +98,7 @@ class Member:
                 "use_pg_rewind": True,
             },
         }
-        self._settings = place / f"{name}.json"  # which is YAML, too
+        self._settings = place / f"{name}.json"  # JSON is valid YAML
         self._settings.write_text(json.dumps(document))
 
     def start(self) -> None:
@@ -113,7 +113,7 @@ class Member:
             )
 
     def kill(self) -> None:
-        """Both, as if the machine were gone."""
+        """Kills Patroni and PostgreSQL to simulate a host failure."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -124,10 +124,10 @@ class Member:
                 os.kill(number, signal.SIGKILL)
             except ProcessLookupError:
                 return
-            until(lambda: not Path(f"/proc/{number}").exists(), "PostgreSQL has ended")
+            until(lambda: not Path(f"/proc/{number}").exists(), "PostgreSQL has exited")
 
     def roles(self) -> dict[str, tuple[str, str]]:
-        """What this Patroni reads from the store: each member's role and state."""
+        """Returns each member's role and state, as this Patroni reads them from the DCS."""
         assert self._process is not None
         assert self._process.poll() is None, self.log.read_text()[-4_000:]
         try:
@@ -146,14 +146,15 @@ class Member:
 
 @contextmanager
 def patroni(store: Store) -> Iterator[tuple[Member, Member]]:
-    """Two members."""
+    """Runs a two-member Patroni cluster."""
     with ExitStack() as ending:
         place = Path(tempfile.mkdtemp(prefix="patroni-"))
         ending.callback(shutil.rmtree, place)
         pip = ["-m", "pip", "install", "-q", "--disable-pip-version-check", "--target", "libraries"]
         build(place, sys.executable, *pip, *LIBRARIES)
         for access in store.values():
-            for each in FILES & access.keys():  # beside it, where somebody without rights may read
+            # copy the files to where the unprivileged user can read them
+            for each in FILES & access.keys():
                 access[each] = shutil.copy(access[each], str(place))
         first, second = (Member(name, place, store) for name in ("one", "two"))
         if SOMEBODY:
@@ -169,15 +170,15 @@ def patroni(store: Store) -> Iterator[tuple[Member, Member]]:
 def check_failover(cluster: Cluster, store: Store) -> None:
     with patroni(store) as (first, second):
         both = {"one": ("leader", "running"), "two": ("replica", "streaming")}
-        until(lambda: second.roles() == both, "the replica follows", timeout_s=60)
+        until(lambda: second.roles() == both, "the replica is streaming", timeout_s=60)
         first.sql("CREATE TABLE orders (number int); INSERT INTO orders VALUES (1)")
         count = "SELECT count(*) FROM orders"
-        until(lambda: second.sql(count) == "1", "the row is copied")
+        until(lambda: second.sql(count) == "1", "the row is replicated")
 
-        # The store loses its leader: PostgreSQL's stays.
+        # A kvstore leader failover must not change the PostgreSQL primary.
         kill_the_leader(cluster)
         assert first.sql("INSERT INTO orders VALUES (2) RETURNING number") == "2"
-        until(lambda: second.sql(count) == "2", "the second row is copied")
+        until(lambda: second.sql(count) == "2", "the second row is replicated")
         assert second.roles() == both
 
         first.kill()
@@ -186,15 +187,15 @@ def check_failover(cluster: Cluster, store: Store) -> None:
         assert second.sql(count) == "3"
         first.start()
         back = {"one": ("replica", "streaming"), "two": ("leader", "running")}
-        until(lambda: second.roles() == back, "the old one follows", timeout_s=60)
-        until(lambda: first.sql(count) == "3", "and has every row")
+        until(lambda: second.roles() == back, "the old primary rejoins as a replica", timeout_s=60)
+        until(lambda: first.sql(count) == "3", "the old primary has every row")
 
 
 World = tuple[Cluster, Store]
 
 
 def in_etcd(cluster: Cluster, **access: str) -> Store:
-    """`access` is Patroni's: `username`, `password`, `protocol`, `cacert`, ..."""
+    """Returns the etcd3 settings. `access` adds Patroni options such as `username` or `cacert`."""
     return {"etcd3": {"hosts": [server.endpoint for server in cluster.servers], **access}}
 
 
@@ -206,7 +207,7 @@ def plain(directory: Path) -> Iterator[World]:
 
 @contextmanager
 def consul(directory: Path) -> Iterator[World]:
-    """Patroni knows one address, and registers its servers as services."""
+    """Configures Patroni with one Consul address and with service registration."""
     with (
         registries(directory) as members,
         members.in_front(members.consul, directory) as address,
@@ -216,7 +217,7 @@ def consul(directory: Path) -> Iterator[World]:
 
 @contextmanager
 def secured(directory: Path) -> Iterator[World]:
-    """Clients need a certificate and a user, whose rights end at Patroni's own keys."""
+    """Requires a client certificate and a user who can only access Patroni's keys."""
     ca = Authority(directory / "ca")
     server, own = ca.issue("server"), ca.issue()
     cluster = make_cluster(directory, size=3)

@@ -1,4 +1,4 @@
-"""Prometheus finds its targets as in Consul and as in Eureka, while the leader is killed."""
+"""Tests Prometheus service discovery through the Consul and Eureka APIs, with a leader failover."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def test_discovery(registry: str, members: Registries, tmp_path: Path) -> None:
 
     def finds(*ports: int) -> None:
         wanted = {f"10.0.0.1:{port}": EXPECTED[registry] for port in ports}
-        until(lambda: targets() == wanted, f"it finds {ports}", timeout_s=60)
+        until(lambda: targets() == wanted, f"Prometheus discovers {ports}", timeout_s=60)
 
     def targets() -> dict[str, tuple[str, ...]]:
-        """Their addresses and labels, as of the last whole line."""
+        """Returns the labels of each target address, from the last complete output line."""
         said = [line for line in lines.read_text().split("\n")[:-1] if line.startswith("[")]
         found: list[dict[str, Any]] = json.loads(said[-1]) if said else []
         return {

@@ -1,4 +1,4 @@
-"""Protocol detection in a real Envoy, which is both the caller's and the server's sidecar."""
+"""Tests protocol detection in a real Envoy that is both the client's and the server's sidecar."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Application(socketserver.BaseRequestHandler):
 
 
 class MailServer(socketserver.BaseRequestHandler):
-    """Speaks first."""
+    """A server that sends its greeting first."""
 
     def handle(self) -> None:
         with contextlib.suppress(OSError):
@@ -165,12 +165,12 @@ def test_one_port_carries_http_and_other_protocols(mesh: Mesh, name: str) -> Non
     assert not mesh.would_close_tcp_connections()
 
 
-def test_only_a_server_first_port_forwards_a_silent_client(mesh: Mesh) -> None:
+def test_only_a_server_first_port_forwards_an_idle_client(mesh: Mesh) -> None:
     mesh.apply()
     idle = [connect(port) for port in mesh.both()]
     for silent in [connect(port) for port in mesh.both("mail")]:
         assert finish(silent, b"") == GREETING
-    # These have been silent for longer than the timeout of a server-first port.
+    # These connections have been idle for longer than the timeout of a server-first port.
     for connection in idle:
         assert finish(connection, request()).startswith(b"HTTP/1.1 200")
 
@@ -224,7 +224,7 @@ def test_a_disguised_request_does_not_take_the_address_of_a_proxy(mesh: Mesh, po
         assert not exchange(port, data).startswith((b"tcp:", b"HTTP/1.1 200"))
 
 
-def test_a_silent_client_does_not_bypass_authorization(mesh: Mesh) -> None:
+def test_an_idle_client_does_not_bypass_authorization(mesh: Mesh) -> None:
     mesh.apply(document("ap", f"action: DENY\nrules: [{{{ADMIN}}}]"))
 
     def timeouts() -> int:
@@ -238,7 +238,7 @@ def test_a_silent_client_does_not_bypass_authorization(mesh: Mesh) -> None:
         assert finish(connection, request()).startswith(b"HTTP/1.1 403")
 
 
-def test_a_provider_is_not_asked_about_a_connection_in_place_of_its_requests(mesh: Mesh) -> None:
+def test_connection_check_does_not_replace_request_checks(mesh: Mesh) -> None:
     custom = f"action: CUSTOM\nprovider: {{name: check}}\nrules: [{{{SELF}, {ADMIN}}}]"
     mesh.apply(document("iop", AUTHORIZER, namespace="istio-system"), document("ap", custom))
     # The provider fails open, so it would allow the connection.

@@ -1,4 +1,4 @@
-"""nginx and haproxy in front of three members, set up as the files in `examples` say."""
+"""Tests nginx and haproxy in front of three members, using the configurations in `examples`."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ RELOAD = {"haproxy": signal.SIGUSR2, "nginx": signal.SIGHUP}
 
 
 def settings(name: str, cluster: Cluster, port: int, directory: Path) -> Path:
-    """The example's file, with this cluster's addresses."""
+    """Writes the example configuration with this cluster's addresses and returns its path."""
     text = (ROOT / "examples" / name).read_text()
     ports = [port, *(server.client_port for server in cluster.servers)]
     for example, ours in zip((2378, 2379, 22379, 32379), ports, strict=True):
         assert f"127.0.0.1:{example}" in text
         text = text.replace(f"127.0.0.1:{example}", f"127.0.0.1:{ours}")
-    # Debian's are root's.
+    # Debian's default temporary directories are writable only by root.
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = " ".join(f"{kind}_temp_path {directory}/{kind};" for kind in kinds)
     path = directory / name
@@ -44,7 +44,7 @@ def settings(name: str, cluster: Cluster, port: int, directory: Path) -> Path:
 
 @contextmanager
 def running(proxy: str, cluster: Cluster, port: int, directory: Path) -> Iterator[int]:
-    """The process id of its master, which takes the signals."""
+    """Runs the proxy and yields the PID of its master process, which handles signals."""
     path = settings(EXAMPLES[proxy], cluster, port, directory)
     log = directory / f"{proxy}.log"
     alone = f"daemon off; pid {directory}/nginx.pid; error_log {log};"
@@ -67,7 +67,7 @@ def workers(master: int) -> set[str]:
 
 
 def reload(proxy: str, master: int) -> None:
-    """Returns once a new worker is there; the old ones stay for their streams."""
+    """Reloads the proxy and waits for a new worker. Old workers keep serving their streams."""
     before = workers(master)
     os.kill(master, RELOAD[proxy])
     until(lambda: workers(master) - before, f"{proxy} has a new worker")
@@ -82,7 +82,9 @@ def writes(client: Client, key: str) -> bool:
 
 
 @pytest.mark.parametrize("proxy", sorted(EXAMPLES))
-def test_streams_outlive_a_reload_and_watches_a_leader(proxy: str, tmp_path: Path) -> None:
+def test_streams_survive_reload_and_watches_survive_leader_failover(
+    proxy: str, tmp_path: Path
+) -> None:
     (port,) = free_ports(1)
     with (
         make_cluster(tmp_path, size=3) as cluster,
@@ -98,7 +100,7 @@ def test_streams_outlive_a_reload_and_watches_a_leader(proxy: str, tmp_path: Pat
         assert watch.receive().created
 
         reload(proxy, master)
-        # The same streams, which nobody opens again.
+        # The existing streams still work without being reopened.
         client.put("a", "1")
         assert watch.receive().events[0].kv.value == b"1"
         alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
@@ -108,9 +110,9 @@ def test_streams_outlive_a_reload_and_watches_a_leader(proxy: str, tmp_path: Pat
             for number in range(60):
                 if number == 30:
                     kill_the_leader(cluster)
-                until(lambda key=f"count/{number:02}": writes(client, key), "it is written")
+                until(lambda key=f"count/{number:02}": writes(client, key), "the write succeeds")
             seen: list[bytes] = []
             while len(set(seen)) < 60:
                 seen += [event.kv.key for event in changes.get(timeout=within_s(5)).events]
-            # One whose answer was lost is written twice.
+            # A write whose response was lost is applied twice.
             assert seen == sorted(seen)

@@ -1,5 +1,5 @@
-"""Other people's Python clients, each with the libraries that it was made for, while the member
-that they talk to is killed."""
+"""Tests third-party Python clients, each with its own dependencies, while their member is
+killed."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.front import front, leader_first
 from tests.support.servers import make_cluster
 
 CLIENTS = {
-    # Its generated code is of the protobuf 3 age. Our own grpcio and setuptools serve it.
+    # Its generated code needs protobuf 3. It works with this environment's grpcio and setuptools.
     "etcd3": (
         *("--no-deps", "--no-build-isolation"),
         *("etcd3==0.12.0", "protobuf==3.20.3", "six", "tenacity==6.1.0"),
     ),
-    "aetcd": (),  # installed with the tests' own libraries
+    "aetcd": (),  # installed with the test dependencies
     "etcd3gw": ("etcd3gw==2.8.0",),
 }
 

@@ -1,4 +1,5 @@
-"""Recipes beside etcdctl's own `lock` and `elect`, and on Debian's etcd as the server."""
+"""Tests that the recipes interoperate with `etcdctl lock` and `elect`, and work on Debian's
+etcd."""
 
 from __future__ import annotations
 
@@ -48,8 +49,8 @@ def etcdctl(cluster: Cluster, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-def test_in_one_line_with_etcdctl_lock(cluster: Cluster, client: Any) -> None:
-    """We hold, etcdctl waits, we wait behind it: everyone in order, none at the same time."""
+def test_lock_queue_is_shared_with_etcdctl(cluster: Cluster, client: Any) -> None:
+    """The Python client, etcdctl and the Python client again hold the lock in FIFO order."""
     first = client.lock("shared", ttl=10, identifier="first").acquire()
     with etcdctl(cluster, "lock", "shared", "--ttl=10") as theirs, ThreadPoolExecutor() as pool:
         assert theirs.stdout is not None
@@ -68,13 +69,13 @@ def test_in_one_line_with_etcdctl_lock(cluster: Cluster, client: Any) -> None:
             wanted = f"waiting for .*key {last.name.decode()}/"
             failure(client.lock("shared").acquire, LockTimeoutError, wanted)
         finally:
-            theirs.terminate()  # it gives the lock back
+            theirs.terminate()  # releases the lock
         waiting.result(10)
         assert last.fencing_token > its.create_revision
         last.release()
 
 
-def test_etcdctl_lock_runs_its_command_after_us(cluster: Cluster, client: Any) -> None:
+def test_etcdctl_lock_runs_its_command_after_release(cluster: Cluster, client: Any) -> None:
     with client.lock("exec", ttl=10) as held:
         theirs = etcdctl(cluster, "lock", "exec", "--", "sh", "-c", "echo $ETCD_LOCK_KEY")
         until(lambda: len(held.contenders()) == 2)
@@ -83,7 +84,7 @@ def test_etcdctl_lock_runs_its_command_after_us(cluster: Cluster, client: Any) -
     assert out.startswith("exec/")
 
 
-def test_taking_turns_with_etcdctl_elect(cluster: Cluster, client: Any) -> None:
+def test_election_is_shared_with_etcdctl(cluster: Cluster, client: Any) -> None:
     election = client.election("boss")
     with etcdctl(cluster, "elect", "boss", "theirs") as theirs, ThreadPoolExecutor() as pool:
         assert theirs.stdout is not None
@@ -111,7 +112,7 @@ def test_taking_turns_with_etcdctl_elect(cluster: Cluster, client: Any) -> None:
 
 
 def test_every_recipe_on_this_server(client: Any) -> None:
-    """What the in-process tests show of our server holds on etcd: nothing here is ours alone."""
+    """The recipes use no kvstore extensions, so they must also work on etcd."""
     with client.write_lock("rw", ttl=5):
         assert not client.read_lock("rw").try_acquire()
     with client.read_lock("rw", ttl=5), client.read_lock("rw", ttl=5):

@@ -1,4 +1,4 @@
-"""Security filters at a real gateway apply to the route that a request ends up on."""
+"""Tests that the security filters of a real gateway apply to a request's final route."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.web_programs import Program
 pytestmark = pytest.mark.compat
 
 PROVIDERS = ("a", "b", "c", "d", "e")
-"""One more than a listener has filters for by default."""
+"""One more than the default number of ext_authz filters in a listener."""
 STAFF = {"headers": {"@request.auth.claims[group]": {"exact": "staff"}}}
 
 
@@ -52,7 +52,7 @@ def custom(provider: str, rule: Any = None) -> str:
 
 
 class Site:
-    """An open gateway, one backend, an issuer of tokens, and a server for each provider."""
+    """An open gateway, one backend, a token issuer and a server for each provider."""
 
     def __init__(self, directory: Any, stack: ExitStack) -> None:
         self.programs = {name: Program(name) for name in ("payment", *PROVIDERS)}
@@ -67,7 +67,7 @@ class Site:
         self.staff = self.issuer.bearer(group="staff")
 
     def translation(self, *resources: str, **options: Any) -> Any:
-        """`options` are those of all providers."""
+        """Translates the resources. `options` apply to all providers."""
         providers = [
             {
                 "name": name,
@@ -99,7 +99,7 @@ class Site:
             each.requests.clear()
 
     def connect(self) -> HTTPConnection:
-        """Opens a connection that stays with the present listener."""
+        """Opens a connection that stays on the current listener."""
         connection = HTTPConnection("127.0.0.1", self.gateway.port, timeout=20)
         status(connection)
         connection.auto_open = 0
@@ -191,7 +191,7 @@ def test_a_header_from_one_provider_does_not_skip_the_next(site: Site) -> None:
 
 
 @pytest.mark.parametrize("cause", ["claim", "authorizer"])
-def test_the_final_route_decides_on_keys_and_limits(site: Site, cause: str) -> None:
+def test_final_route_determines_keys_and_limits(site: Site, cause: str) -> None:
     match = STAFF if cause == "claim" else {"headers": {"x-role": {"exact": "admin"}}}
     reroutes = site.tokens if cause == "claim" else custom("a")
     site.programs["a"].headers = {"x-role": "admin"}

@@ -1,4 +1,4 @@
-"""Several programs behind one Envoy: each keeps its identity, and nobody falls with another."""
+"""Tests that workloads that share one Envoy keep separate identities and fail independently."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ spec:
 
 
 class World:
-    """`order` and `cart` call `payment`, and one agent runs all three."""
+    """One agent that runs `payment` and its two clients, `order` and `cart`."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -84,14 +84,14 @@ class World:
         until(are_up, "all are UP", timeout_s=40.0)
 
     def place(self, caller: str, variable: str = "PAYMENT_URL") -> tuple[str, int]:
-        """Where a program calls `payment`."""
+        """Returns the address at which a workload reaches `payment`."""
         told = ask(("127.0.0.1", self.ports[caller]), f"/variable/{variable}").text
         url = urlsplit(told)
         assert url.hostname and url.port
         return url.hostname, url.port
 
     def call(self, caller: str, path: str = "/caller") -> Answer:
-        """What `payment` answers to a program."""
+        """Sends a request to `payment` on behalf of a workload."""
         return ask(self.place(caller), path)
 
     def pids(self, what: str) -> list[int]:
@@ -114,14 +114,16 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             found.stop()
 
 
-def test_each_program_calls_in_its_own_name(world: World) -> None:
+def test_each_workload_uses_its_own_identity(world: World) -> None:
     assert len(world.pids("envoy")) == 1
     places = [world.place(name) for name in ("order", "cart")]
-    assert {port for _, port in places} == {beside(world.ports["payment"])}, "known from the start"
+    assert {port for _, port in places} == {beside(world.ports["payment"])}, (
+        "the port must be predictable"
+    )
     addresses = {ip for ip, _ in places}
     assert len(addresses) == 2
     networks = {each.rpartition(".")[0] for each in addresses}
-    assert len(networks) == 1, "who asks at the same time agrees on the network of a service"
+    assert len(networks) == 1, "concurrent allocations must agree on a service's subnet"
     for name in ("order", "cart"):
         assert world.call(name).text.endswith(f"URI=spiffe://cluster.local/ns/default/sa/{name}")
         proxied = ask(world.place(name, "http_proxy"), "http://payment/caller")
@@ -150,7 +152,7 @@ def test_a_request_selects_no_static_cluster_and_none_of_another_workload(world:
             assert response.text.endswith("/sa/order"), (name, response)
 
 
-def test_calls_are_counted_for_their_callers(world: World) -> None:
+def test_requests_are_counted_per_caller(world: World) -> None:
     def counted(caller: str) -> int:
         figures = ask(("127.0.0.1", world.metrics), "/metrics").text
         labels = rf'answer="2xx",callee="payment.default",caller="{caller}.default"'
@@ -159,24 +161,24 @@ def test_calls_are_counted_for_their_callers(world: World) -> None:
     before = {name: counted(name) for name in ("order", "cart")}
     for _ in range(7):
         assert world.call("order").status == 200
-    until(lambda: counted("order") == before["order"] + 7, "order has called")
+    until(lambda: counted("order") == before["order"] + 7, "order's requests are counted")
     assert counted("cart") == before["cart"]
 
 
-def test_policies_are_about_single_programs(world: World) -> None:
+def test_policies_apply_per_workload(world: World) -> None:
     documents = {"a.json": json.dumps(ONLY_ORDER), "b.json": json.dumps(STRICT)}
     world.client.call(mesh.apply(documents))
-    until(lambda: world.call("cart").status == 403, "cart may not call")
+    until(lambda: world.call("cart").status == 403, "cart is denied")
     assert world.call("order").status == 200
     world.client.call(mesh.apply({"c.yaml": NOT_FOR_CART}))
-    until(lambda: world.call("cart").status == 418, "cart has a route of its own")
+    until(lambda: world.call("cart").status == 418, "cart has its own route")
     assert world.call("order").status == 200
     for kind in ("authorizationpolicy", "virtualservice"):
         world.client.delete(f"/kvstore/mesh/{kind}/default/payment")
-    until(lambda: world.call("cart").status == 200, "cart may call again")
+    until(lambda: world.call("cart").status == 200, "cart is allowed again")
 
 
-def test_without_the_cluster_traffic_goes_on(world: World) -> None:
+def test_traffic_continues_while_cluster_is_down(world: World) -> None:
     (server,) = world.cluster.servers
     with Load(world.place("order")) as load:
         server.kill()
@@ -184,19 +186,19 @@ def test_without_the_cluster_traffic_goes_on(world: World) -> None:
         server.start()
         until(lambda: world.status("order") is Status.UP, "the cluster is back")
         world.client.call(mesh.apply({"c.yaml": NOT_FOR_CART}))
-        until(lambda: world.call("cart").status == 418, "changes are followed again")
+        until(lambda: world.call("cart").status == 418, "updates are applied again")
         load.await_more()
     world.client.delete("/kvstore/mesh/virtualservice/default/payment")
-    assert set(load.answers) == {"payment"}, "no request has failed"
+    assert set(load.answers) == {"payment"}, "no request may fail"
 
 
-def test_a_program_that_ends_takes_nobody_with_it(world: World) -> None:
+def test_workload_crash_does_not_affect_others(world: World) -> None:
     cart = world.pids("python")[NAMES.index("cart")]
     with Load(world.place("order")) as load:
         load.await_more()
         os.kill(cart, signal.SIGKILL)
-        until(lambda: len(world.pids("python")) == 4, "it is started again")
-        until(lambda: world.status("cart") is Status.UP, "it is UP again")
+        until(lambda: len(world.pids("python")) == 4, "cart is restarted")
+        until(lambda: world.status("cart") is Status.UP, "cart is UP again")
         load.await_more()
     assert set(load.answers) == {"payment"}
     assert "was killed by SIGKILL; restarting" in world.agent.log()
@@ -210,9 +212,9 @@ def test_a_program_that_ends_takes_nobody_with_it(world: World) -> None:
     until(cart_calls, "the new process calls through the shared Envoy")
 
 
-def test_an_envoy_that_is_killed_comes_back_for_all(world: World) -> None:
+def test_killed_envoy_is_restarted_for_all_workloads(world: World) -> None:
     os.kill(world.pids("envoy")[-1], signal.SIGKILL)
-    until(lambda: len(world.pids("envoy")) == 2, "it is started again")
+    until(lambda: len(world.pids("envoy")) == 2, "Envoy is restarted")
     world.await_up()
     for name in ("order", "cart"):
         until(lambda name=name: world.call(name).text.endswith(f"/sa/{name}"), f"{name} calls")

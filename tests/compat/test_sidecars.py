@@ -1,4 +1,4 @@
-"""Programs beside real Envoys: they call each other, come and go, and nobody notices."""
+"""Tests that applications with real Envoy sidecars call each other and restart without errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.process, pytest.mark.timeout(180)]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 RESTARTS = int(os.environ.get("KVSTORE_RESTARTS", "100"))
-"""One after the other, in the long test of them."""
+"""The number of consecutive restarts in the nightly test."""
 ALL = Selection(health=Health.ALL)
 STRICT = {
     "apiVersion": "security.istio.io/v1",
@@ -47,7 +47,7 @@ STRICT = {
 
 
 class World:
-    """A cluster, `payment` with two instances, and `order`, which calls it."""
+    """A cluster, two instances of `payment`, and their client `order`."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         self.directory = directory
@@ -90,13 +90,13 @@ class World:
         until(is_up, f"{count} instances of {service} are UP", timeout_s=30.0)
 
     def ask(self, path: str) -> str:
-        """What `order` answers."""
+        """Sends a request to `order` and returns the response body."""
         answer = ask(("127.0.0.1", self.ports[2]), f"/{path}")
         assert answer.status == 200, answer
         return answer.text
 
     def payment(self) -> tuple[str, int]:
-        """Where `order` calls `payment`."""
+        """Returns the address at which `order` reaches `payment`."""
         ip, _, port = self.ask("variable/PAYMENT_ADDRESS").partition(":")
         return ip, int(port)
 
@@ -112,7 +112,8 @@ class World:
 
 
 def with_identities(directory: Path) -> Cluster:
-    """A cluster that signs certificates; skips the test if there is no Envoy."""
+    """Returns a cluster that can issue workload certificates. Skips the test if Envoy is
+    missing."""
     try:
         find_envoy()
     except StartError as error:
@@ -138,7 +139,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 
 class Load:
-    """Steady requests to a place, also slow ones."""
+    """A steady stream of requests to an address, including slow ones."""
 
     def __init__(self, place: tuple[str, int], pause_s: float = 0.02) -> None:
         self.answers: Counter[str] = Counter()
@@ -176,14 +177,14 @@ class Load:
         until(lambda: self.answers.total() >= enough, "more answers")
 
 
-def test_a_program_calls_another_one(world: World) -> None:
+def test_service_to_service_request(world: World) -> None:
     both = {"payment-0", "payment-1"}
     url = world.ask("variable/PAYMENT_URL")
     assert {world.ask(f"call/{url}/") for _ in range(20)} == both
     assert {world.ask("call/http://payment/") for _ in range(20)} == both
     caller = "URI=spiffe://cluster.local/ns/default/sa/order"
     assert caller in world.ask("call/http://payment/caller")
-    # As DNS has it: the first address of the service, with the same port.
+    # The address that DNS returns, the first in the service's subnet, works with the same port.
     address = world.client.get("/kvstore/addresses/default/payment")
     assert address is not None
     ip, port = world.payment()
@@ -191,7 +192,7 @@ def test_a_program_calls_another_one(world: World) -> None:
     assert ask((address.value.decode(), port)).text in both
 
 
-def test_spans_go_to_collectors(world: World) -> None:
+def test_spans_are_sent_to_collectors(world: World) -> None:
     assert ask(world.payment()).status == 200
 
     called = "payment.default.svc.cluster.local"
@@ -202,8 +203,8 @@ def test_spans_go_to_collectors(world: World) -> None:
             for each in world.zipkin.spans
         }
 
-    until(lambda: ("order", "CLIENT", called) in names(), "a span in Zipkin's form")
-    until(lambda: called.encode() in b"".join(world.otlp.messages), "a span by OTLP")
+    until(lambda: ("order", "CLIENT", called) in names(), "a Zipkin span")
+    until(lambda: called.encode() in b"".join(world.otlp.messages), "an OTLP span")
 
 
 def test_requests_are_logged(world: World) -> None:
@@ -214,7 +215,7 @@ def test_requests_are_logged(world: World) -> None:
     assert (line["client"], line["status"]) == ("spiffe://cluster.local/ns/default/sa/order", 200)
 
 
-def test_who_calls_whom(world: World) -> None:
+def test_mesh_top_and_traffic_metrics(world: World) -> None:
     with Load(world.payment()) as load:
         load.await_more()
         command = [sys.executable, "-m", "kvstore.cli.main", "mesh", "top", "--count=1", "-w=json"]
@@ -230,10 +231,12 @@ def test_who_calls_whom(world: World) -> None:
     labels = r'answer="2xx",callee="payment.default",caller="order.default",port="\d+",subset=""'
     assert re.search(rf"^kvstore_mesh_requests_total{{{labels}}} \d+", figures, re.M), figures
     assert "kvstore_mesh_request_duration_seconds_bucket{" in figures
-    assert not world.client.get_prefix("/kvstore/figures/").kvs, "gone with who looked"
+    assert not world.client.get_prefix("/kvstore/figures/").kvs, (
+        "the keys must be removed when `mesh top` exits"
+    )
 
 
-def test_nobody_notices_that_an_instance_is_replaced(world: World) -> None:
+def test_instance_replacement_causes_no_errors(world: World) -> None:
     with Load(world.payment()) as load:
         load.await_more()
         agent = world.payments[1]
@@ -244,8 +247,8 @@ def test_nobody_notices_that_an_instance_is_replaced(world: World) -> None:
         assert set(load.answers) == {"payment-0"}
         world.payments[1] = world.start("payment-1", world.ports[1])
         world.await_up("payment", 2)
-        until(lambda: "payment-1" in load.answers, "it gets requests")
-    assert set(load.answers) == {"payment-0", "payment-1"}, "no request has failed"
+        until(lambda: "payment-1" in load.answers, "the new instance receives requests")
+    assert set(load.answers) == {"payment-0", "payment-1"}, "no request may fail"
     log = agent.log()
     place = re.compile(r"accepts inbound traffic at (\S+)")
     assert place.findall(log) == place.findall(world.payments[1].log())
@@ -267,7 +270,7 @@ def test_nobody_notices_that_an_instance_is_replaced(world: World) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(3_600)
-def test_nobody_notices_a_hundred_of_them(world: World) -> None:
+def test_hundred_restarts_cause_no_errors(world: World) -> None:
     with Load(world.payment(), pause_s=0.005) as load:
         for turn in range(RESTARTS):
             at = turn % 2
@@ -276,23 +279,23 @@ def test_nobody_notices_a_hundred_of_them(world: World) -> None:
             world.await_up("payment", 2)
             assert set(load.answers) <= {"payment-0", "payment-1"}, f"restart {turn + 1}"
             load.await_more()
-    assert set(load.answers) == {"payment-0", "payment-1"}, "no request has failed"
+    assert set(load.answers) == {"payment-0", "payment-1"}, "no request may fail"
 
 
-def test_an_envoy_that_is_killed_comes_back(world: World) -> None:
+def test_killed_envoy_is_restarted(world: World) -> None:
     pids = re.findall(r"started envoy  pid=(\d+)", world.order.log())
     os.kill(int(pids[-1]), signal.SIGKILL)
-    until(lambda: world.order.log().count("envoy is ready\n") > 2 * len(pids), "it is back")
+    until(lambda: world.order.log().count("envoy is ready\n") > 2 * len(pids), "Envoy is restarted")
     assert world.ask("call/http://payment/") in ("payment-0", "payment-1")
     assert ask(world.payment()).status == 200
 
 
-def test_without_the_cluster_traffic_goes_on(world: World) -> None:
+def test_traffic_continues_while_cluster_is_down(world: World) -> None:
     (server,) = world.cluster.servers
     one, _ = sorted(each.id for each in world.client.registry.get_instances("payment"))
 
     def drained(*, undo: bool = False) -> int:
-        """How many proxies have acknowledged that."""
+        """Drains an instance and returns the number of proxies that acknowledged it."""
         answer = world.client.registry.drain("payment", one, wait=10.0, undo=undo)
         return answer.acknowledged.acknowledged if answer.acknowledged else 0
 
@@ -300,18 +303,18 @@ def test_without_the_cluster_traffic_goes_on(world: World) -> None:
         server.kill()
         load.await_more(100)
         server.start()
-        until(drained, "order's sidecar has found the cluster again")
+        until(drained, "order's sidecar has reconnected")
         load.await_more(100)
         before = set(load.answers)
         load.answers.clear()
         load.await_more()
         after = set(load.answers)
         assert drained(undo=True)
-    assert before == {"payment-0", "payment-1"}, "no request has failed"
-    assert len(after) == 1, "changes are followed again"
+    assert before == {"payment-0", "payment-1"}, "no request may fail"
+    assert len(after) == 1, "updates must be applied again"
 
 
-def test_programs_that_can_be_reached_past_their_sidecar(world: World) -> None:
+def test_application_that_is_reachable_without_its_sidecar(world: World) -> None:
     (port,) = free_ports(1)
     open_to_all = world.start("payment-2", port, host="0.0.0.0")
     world.await_up("payment", 3)
@@ -324,7 +327,7 @@ def test_programs_that_can_be_reached_past_their_sidecar(world: World) -> None:
             each.status for each in world.client.registry.get_instances("payment", selection=ALL)
         )
 
-    until(lambda: statuses()[Status.DEGRADED] == 1, "it is DEGRADED, and the others are not")
+    until(lambda: statuses()[Status.DEGRADED] == 1, "only the exposed instance is DEGRADED")
     assert statuses()[Status.UP] == 2
     assert world.ask("call/http://payment/").startswith("payment-")
     open_to_all.stop()
@@ -334,9 +337,11 @@ def test_programs_that_can_be_reached_past_their_sidecar(world: World) -> None:
 
 
 @pytest.mark.nightly
-def test_a_certificate_that_comes_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A user may register one instance of a service alone, and is given the whole service while it
-    runs. `order` has an Envoy of its own, and `cart` one that could be shared."""
+def test_certificate_issued_after_startup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A user who can only register one instance is granted the whole service while it runs.
+
+    `order` has its own Envoy, and `cart` uses a shared one.
+    """
     services = ("order", "cart")
     both = {"read": True, "write": True}
     with with_identities(tmp_path) as cluster, Client(cluster.endpoints) as client:
@@ -360,8 +365,8 @@ def test_a_certificate_that_comes_late(tmp_path: Path, monkeypatch: pytest.Monke
         command = (sys.executable, "-c", CALLING_SERVICE, "order")
         agent = Agent(tmp_path / "order", cluster.endpoints, *told, *command)
         try:
-            until(lambda: "order-0 is UP" in agent.log(), "it is UP", timeout_s=30.0)
-            until(lambda: "cart-0 is UP" in sharing.log(), "it is UP", timeout_s=30.0)
+            until(lambda: "order-0 is UP" in agent.log(), "order is UP", timeout_s=30.0)
+            until(lambda: "cart-0 is UP" in sharing.log(), "cart is UP", timeout_s=30.0)
             root = Client(cluster.endpoints, user="root", password="root")
             (one,) = root.registry.get_instances("order")
             assert TLS_MODE[0] not in one.metadata
@@ -377,14 +382,14 @@ def test_a_certificate_that_comes_late(tmp_path: Path, monkeypatch: pytest.Monke
                     ]
                     return [each.metadata.get(TLS_MODE[0]) for each in found] == [TLS_MODE[1]] * 2
 
-                until(are_in_mesh, "both take part", timeout_s=60.0)
+                until(are_in_mesh, "both have joined the mesh", timeout_s=60.0)
                 load.await_more(200)
-                until(lambda: "envoy stopped" in agent.log(), "the first Envoy ends")
+                until(lambda: "envoy stopped" in agent.log(), "the first Envoy exits")
                 load.await_more()
-            assert set(load.answers) == {"order"}, "no request has failed"
+            assert set(load.answers) == {"order"}, "no request may fail"
             root.close()
         finally:
             agent.stop()
             sharing.stop()
     assert agent.log().count("envoy stopped") == 2
-    assert sharing.log().count("envoy stopped") == 1, "it has taken the certificate as it was"
+    assert sharing.log().count("envoy stopped") == 1, "the shared Envoy must not be restarted"

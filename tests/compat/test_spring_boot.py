@@ -1,4 +1,4 @@
-"""Applications made with Spring Boot find each other by name, as in Consul and as in Eureka."""
+"""Tests service discovery between Spring Boot applications through the Consul and Eureka APIs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 
 def in_consul(_members: Registries, address: str) -> dict[str, object]:
-    """The members ask the application how it is."""
+    """Returns the settings for Consul, where the members run the health checks."""
     host, port = address.split(":")
     return {
         "eureka.client.enabled": "false",
@@ -37,7 +37,7 @@ def in_consul(_members: Registries, address: str) -> dict[str, object]:
 
 
 def in_eureka(members: Registries, _address: str) -> dict[str, object]:
-    """The application calls in, and asks for news, every second."""
+    """Returns the settings for Eureka, with a heartbeat and a registry fetch every second."""
     return {
         "spring.cloud.consul.enabled": "false",
         "eureka.client.service-url.defaultZone": members.eureka_urls(),
@@ -50,14 +50,14 @@ def in_eureka(members: Registries, _address: str) -> dict[str, object]:
 
 @dataclass
 class Application:
-    """One of them."""
+    """A running Spring Boot application."""
 
     process: subprocess.Popen[str]
     port: int
     log: Path
 
     def ask(self, path: str) -> str:
-        """Nothing while there is no answer."""
+        """Sends a request and returns the body, or an empty string on an error."""
         assert self.process.poll() is None, self.log.read_text()[-4_000:]
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self.port}{path}", timeout=10) as page:
@@ -68,7 +68,7 @@ class Application:
 
 @contextmanager
 def application(name: str, settings: dict[str, object], directory: Path) -> Iterator[Application]:
-    """It stays on this machine, and sends nobody's name to a resolver."""
+    """Runs the application on the loopback interface, without external DNS lookups."""
 
     def make(place: Path) -> None:
         build(place, "mvn", "-q", "-B", "package")
@@ -90,7 +90,7 @@ def application(name: str, settings: dict[str, object], directory: Path) -> Iter
 
 
 def kill_each(cluster: Cluster) -> None:
-    """One after the other, so that every client loses its own."""
+    """Restarts each member in turn, so that every client loses its connection."""
     for server in cluster.servers:
         server.kill()
         server.start()
@@ -109,7 +109,11 @@ def test_spring_boot(told, kill, tmp_path: Path) -> None:
         application("orders", told(members, address), tmp_path) as orders,
         application("payment", told(members, address), tmp_path) as payment,
     ):
-        until(lambda: orders.ask("/ask/payment") == "payment", "it finds the other", timeout_s=60)
+        until(
+            lambda: orders.ask("/ask/payment") == "payment",
+            "orders discovers payment",
+            timeout_s=60,
+        )
         with ThreadPoolExecutor(1) as pool:
             killing = pool.submit(kill, members.cluster)
             while not killing.done():
@@ -121,4 +125,4 @@ def test_spring_boot(told, kill, tmp_path: Path) -> None:
         payment.process.wait(30)
         events = [past.event.event for past in client.registry.history("payment").events]
         assert events[-1] == "deregistered"
-        until(lambda: not orders.ask("/ask/payment"), "the other has heard of it")
+        until(lambda: not orders.ask("/ask/payment"), "orders sees the deregistration")

@@ -1,6 +1,6 @@
-"""Programs that know nothing of their sidecar: all that they call, and all who call them, pass it.
+"""Tests transparent interception of the inbound and outbound traffic of unmodified applications.
 
-Each program has a network of its own, so that nothing here changes that of this machine.
+Each application runs in its own network namespace, so the host's network is not changed.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 ALL = Selection(health=Health.ALL)
 ORDER = "URI=spiffe://cluster.local/ns/default/sa/order"
 OUTSIDE = "203.0.113.9"
-"""For examples; the tests give it to a network that they have made."""
+"""An address reserved for documentation. The tests assign it inside their own namespace."""
 GREETING = """
 import os, socketserver
 class Greeting(socketserver.StreamRequestHandler):
@@ -54,7 +54,7 @@ class Greeting(socketserver.StreamRequestHandler):
 socketserver.ThreadingTCPServer.allow_reuse_address = True
 socketserver.ThreadingTCPServer(("", int(os.environ["PORT"])), Greeting).serve_forever()
 """
-"""Speaks first, as databases do."""
+"""A server that sends its greeting first, as databases do."""
 TALK = """
 import socket, sys
 with socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=10) as made:
@@ -93,7 +93,7 @@ while True:
     for each in select.select(held[2:], [], [])[0]:
         each.sendto(*each.recvfrom(1))
 """
-"""Listens on ports that no --port names, by TCP and UDP, on IPv4 and IPv6."""
+"""A server on TCP and UDP ports that no --port declares, on both IPv4 and IPv6."""
 OPEN_PORTS = """
 import socket, sys
 for name, kind in (("tcp", socket.SOCK_STREAM), ("udp", socket.SOCK_DGRAM)):
@@ -141,41 +141,42 @@ spec:
 
 
 def require_networks() -> None:
-    """Skips the test where the system makes no network for us."""
+    """Skips the test if network namespaces cannot be created."""
     for tool in ("ip", "nft", "unshare", "nsenter"):
         require(tool)
     tried = subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True, text=True)
     if tried.returncode:
-        pytest.skip(f"no network can be made here: {tried.stderr.strip()}")
+        pytest.skip(f"cannot create a network namespace: {tried.stderr.strip()}")
 
 
 def pid_of(agent: Agent) -> int:
-    """The program of an agent."""
+    """Returns the PID of an agent's application."""
     return int(re.findall(r"started python\S*  pid=(\d+)", agent.log())[-1])
 
 
 def network_of(pid: int | str) -> str:
-    """Tells the network of a process from others."""
+    """Returns the identifier of a process's network namespace."""
     return os.readlink(f"/proc/{pid}/ns/net")
 
 
 def beside(agent: Agent, *command: str) -> subprocess.CompletedProcess[str]:
-    """Runs a command where the program of an agent runs."""
+    """Runs a command in the namespaces of an agent's application."""
     where = ["nsenter", f"--target={pid_of(agent)}", "--net", "--mount", "--wd=."]
     return subprocess.run([*where, *command], capture_output=True, text=True, timeout=60)
 
 
 class AgentAt(Agent):
-    """An agent in another network."""
+    """An agent that runs in another network namespace."""
 
     def __init__(self, where: tuple[str, ...], directory: Path, *words: str) -> None:
-        """`where` is the beginning of a command that runs there."""
+        """`where` is the command prefix that enters the namespace."""
         self.before = where
         super().__init__(directory, *words)
 
 
 def with_socket(cluster: Cluster, directory: Path) -> str:
-    """Where a cluster listens as well, for those who are in another network."""
+    """Adds a Unix socket listener, which other network namespaces can reach, and returns its
+    URL."""
     (server,) = cluster.servers
     path = f"unix://{directory}/kv.sock"
     server.kill()
@@ -192,7 +193,7 @@ FAR: Final = (
 
 
 class World:
-    """A cluster, and `order`, which calls `payment` and `greeting`. These have the same port."""
+    """A cluster and `order`, which calls `payment` and `greeting`. Those two use the same port."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         self.directory = directory
@@ -227,11 +228,11 @@ class World:
         until(is_up, f"{service} is UP", timeout_s=30.0)
 
     def beside_order(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Runs a command where `order` runs."""
+        """Runs a command in the namespaces of `order`."""
         return beside(self.order, *command)
 
     def asked(self, url: str) -> str:
-        """What a plain Python program gets beside `order`."""
+        """Fetches a URL with a Python script in the namespaces of `order`, and returns the body."""
         done = self.beside_order(*PYTHON, url)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
@@ -258,7 +259,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             found.stop()
 
 
-def test_programs_of_any_language_call_by_plain_names(world: World, tmp_path: Path) -> None:
+def test_clients_in_any_language_use_short_service_names(world: World, tmp_path: Path) -> None:
     commands = programs(tmp_path)
     assert len(commands) >= 3
     for name, command in commands.items():
@@ -266,28 +267,28 @@ def test_programs_of_any_language_call_by_plain_names(world: World, tmp_path: Pa
         assert ORDER in done.stdout, (name, done.stdout, done.stderr)
 
 
-def test_names_mean_services(world: World) -> None:
+def test_service_names_resolve(world: World) -> None:
     for host in ("payment.default", "payment.default.svc", "payment.default.svc.cluster.local"):
         assert world.asked(f"http://{host}:{world.port}/") == "payment"
     assert world.asked("http://payment/") == "payment"
     for host in ("nobody", "nobody.default.svc.cluster.local"):
         done = world.beside_order("getent", "hosts", host)
-        assert (done.returncode, done.stdout) == (2, ""), "there is no such name"
+        assert (done.returncode, done.stdout) == (2, ""), "an unknown name must not resolve"
 
 
-def test_every_name_server_knows_the_services(world: World) -> None:
-    """The question cannot leave the network of the program."""
+def test_dns_queries_to_any_server_are_intercepted(world: World) -> None:
+    """The query cannot leave the application's network namespace."""
     done = world.beside_order(sys.executable, "-c", QUESTION, "192.0.2.53")
     assert "240.240." in done.stdout, done.stderr
 
 
-def test_a_service_that_speaks_first_has_the_same_port(world: World) -> None:
+def test_server_first_and_http_services_can_share_a_port(world: World) -> None:
     done = world.beside_order(sys.executable, "-c", TALK, "greeting", str(world.port))
     assert done.stdout.split() == ["welcome", "HELLO"], done.stderr
     assert world.asked(f"http://payment:{world.port}/") == "payment"
 
 
-def test_this_machine_stays_within_reach(world: World) -> None:
+def test_host_loopback_stays_reachable(world: World) -> None:
     beside = Program("beside")
     try:
         told = json.loads(world.asked(f"http://127.0.0.1:{beside.server_port}/a"))
@@ -296,16 +297,16 @@ def test_this_machine_stays_within_reach(world: World) -> None:
         beside.stop()
 
 
-def test_what_cannot_be_redirected_fails_at_once(world: World) -> None:
+def test_udp_that_cannot_be_redirected_fails_immediately(world: World) -> None:
     outside = world.beside_order(sys.executable, "-c", SEND, "192.0.2.1")
     assert "PermissionError" in outside.stderr
     beside = world.beside_order(sys.executable, "-c", SEND, "127.0.0.1")
     assert "ConnectionRefusedError" in beside.stderr
 
 
-def test_others_reach_the_program_through_its_sidecar_alone(world: World) -> None:
+def test_inbound_traffic_must_pass_through_sidecar(world: World) -> None:
     place = ("127.0.0.1", world.port)
-    assert ask(place).text == "payment", "by its own port"
+    assert ask(place).text == "payment", "the application's own port must work"
     document = "/kvstore/mesh/peerauthentication/default/payment"
     world.client.put(document, json.dumps(STRICT))
 
@@ -317,21 +318,21 @@ def test_others_reach_the_program_through_its_sidecar_alone(world: World) -> Non
         return False
 
     try:
-        until(is_refused, "callers have to encrypt")
+        until(is_refused, "plaintext is rejected")
         assert ORDER in world.asked(f"http://payment:{world.port}/caller")
     finally:
         world.client.delete(document)
 
 
-def test_an_envoy_that_is_killed_knows_the_calls_again(world: World) -> None:
+def test_outbound_routes_are_restored_after_envoy_restart(world: World) -> None:
     assert world.asked("http://payment/") == "payment"
     pids = re.findall(r"started envoy  pid=(\d+)", world.order.log())
     os.kill(int(pids[-1]), signal.SIGKILL)
-    until(lambda: world.order.log().count("envoy is ready\n") > 2 * len(pids), "it is back")
+    until(lambda: world.order.log().count("envoy is ready\n") > 2 * len(pids), "Envoy is restarted")
     assert world.asked("http://payment/") == "payment"
 
 
-def test_nothing_is_left_of_an_agent_that_is_killed(world: World) -> None:
+def test_killed_agent_leaves_nothing_behind(world: World) -> None:
     rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, check=True).stdout
     names = Path("/etc/resolv.conf").read_bytes()
     (port,) = free_ports(1)
@@ -353,7 +354,7 @@ def test_nothing_is_left_of_an_agent_that_is_killed(world: World) -> None:
                 continue
         return found
 
-    until(lambda: not is_alive(pid) and not users(), "nobody is in its network")
+    until(lambda: not is_alive(pid) and not users(), "no process remains in the namespace")
     assert subprocess.run(["nft", "list", "ruleset"], capture_output=True).stdout == rules
     assert Path("/etc/resolv.conf").read_bytes() == names
 
@@ -366,10 +367,10 @@ def test_nothing_is_left_of_an_agent_that_is_killed(world: World) -> None:
                 return False
             return True
 
-    until(is_free, "its Envoy, which stands in our network, has ended")
+    until(is_free, "its Envoy in the host namespace has exited")
 
 
-def test_a_document_closes_the_way_to_hosts_outside(tmp_path: Path) -> None:
+def test_registry_only_blocks_egress(tmp_path: Path) -> None:
     require_networks()
     with with_identities(tmp_path) as cluster, Client(cluster.endpoints) as client:
         path = with_socket(cluster, tmp_path)
@@ -381,7 +382,7 @@ def test_a_document_closes_the_way_to_hosts_outside(tmp_path: Path) -> None:
         serve = [sys.executable, "-c", CALLING_SERVICE, "outside", "0.0.0.0"]
         with contextlib.ExitStack() as ending:
             ending.callback(agent.stop)
-            until(lambda: "is UP" in agent.log(), "it is UP", timeout_s=30.0)
+            until(lambda: "is UP" in agent.log(), "order is UP", timeout_s=30.0)
             outside = subprocess.Popen([*where, *serve], env={"PORT": str(port + 1)})
             ending.enter_context(outside)
             ending.callback(outside.kill)
@@ -389,18 +390,22 @@ def test_a_document_closes_the_way_to_hosts_outside(tmp_path: Path) -> None:
             def said(host: str) -> str:
                 return beside(agent, *PYTHON, f"http://{host}:{port + 1}/").stdout.strip()
 
-            until(lambda: said(OUTSIDE) == "outside", "everybody can be called")
+            until(lambda: said(OUTSIDE) == "outside", "egress is allowed")
             client.call(mesh.apply({"closed.yaml": CLOSED}))
-            until(lambda: not said(OUTSIDE), "nobody outside can be called")
-            assert said("127.0.0.1") == "outside", "this machine stays within reach"
+            until(lambda: not said(OUTSIDE), "egress is blocked")
+            assert said("127.0.0.1") == "outside", "the host must stay reachable"
             client.call(mesh.apply({"range.yaml": RANGE.format(port=port + 1)}))
-            until(lambda: said(OUTSIDE) == "outside", "but who has an address in a document")
-            assert said("127.0.0.1") == "outside", "this machine stays within reach there, too"
+            until(lambda: said(OUTSIDE) == "outside", "a ServiceEntry allows the address range")
+            assert said("127.0.0.1") == "outside", "the host must stay reachable on that port"
             client.call(mesh.delete([mesh.Name("se", "range")]))
-            until(lambda: not said(OUTSIDE), "nobody outside can be called")
+            until(lambda: not said(OUTSIDE), "egress is blocked")
             client.call(mesh.apply({"named.yaml": NAMED.format(OUTSIDE, port=port + 1)}))
-            until(lambda: said("api.example.com") == "outside", "but who is named in a document")
-            until(lambda: said("203.0.113.77") == "outside", "an address stands for its endpoints")
+            until(
+                lambda: said("api.example.com") == "outside", "a ServiceEntry allows the host name"
+            )
+            until(
+                lambda: said("203.0.113.77") == "outside", "the virtual IP routes to the endpoints"
+            )
 
 
 def check_unnamed_ports(container: tuple[str, ...], client: tuple[str, ...]) -> None:
@@ -422,7 +427,7 @@ def check_unnamed_ports(container: tuple[str, ...], client: tuple[str, ...]) -> 
 
 
 def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> None:
-    """Two networks stand for those of two containers, with a cable between them."""
+    """Two network namespaces connected by a veth pair simulate two containers."""
     require_networks()
     with with_identities(tmp_path) as cluster, contextlib.ExitStack() as ending:
         path = with_socket(cluster, tmp_path)
@@ -457,7 +462,7 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
             command = [*places["order"], *PYTHON, f"http://{host}:{port}/caller"]
             return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
 
-        # Names come by questions to the servers of resolv.conf, which both containers share.
+        # Names resolve through queries to the servers in resolv.conf, which both containers share.
         assert ORDER in asked("payment.default.svc")
         assert asked("10.77.0.1").strip() == "nobody"
         past = ("setpriv", f"--regid={GROUP}", "--clear-groups")
@@ -465,14 +470,14 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
             program = (sys.executable, "-c", CONNECT, host, str(LISTEN_PORT))
             command = [*places["order"], *way, *program]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-            assert "ConnectionRefusedError" in done.stderr, "Envoy would call itself without end"
+            assert "ConnectionRefusedError" in done.stderr, "Envoy would loop back to itself"
         check_unnamed_ports(places["payment"], (*places["order"], *past))
         client.put("/kvstore/mesh/peerauthentication/default/payment", json.dumps(STRICT))
-        until(lambda: not asked("10.77.0.1"), "nobody gets past the sidecar")
+        until(lambda: not asked("10.77.0.1"), "the sidecar cannot be bypassed")
         assert ORDER in asked("payment.default.svc")
 
 
-def test_without_the_right_to_a_network_it_says_what_is_missing(tmp_path: Path) -> None:
+def test_missing_capabilities_are_reported(tmp_path: Path) -> None:
     require_networks()
     weak = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
     told = ("--service=order", "--port=8080", "--address=127.0.0.1", "--mesh", "--transparent")
@@ -506,11 +511,11 @@ server.add_insecure_port(f"127.0.0.1:{sys.argv[1]}")
 server.start()
 HTTPServer(("127.0.0.1", int(sys.argv[2])), Health).serve_forever()
 """
-"""Answers checks by gRPC at one port, and by HTTP at another."""
+"""A server with a gRPC health check on one port and an HTTP health check on another."""
 
 
 @pytest.mark.parametrize("is_there", [False, True])
-def test_checks_ask_the_program_where_it_runs(tmp_path: Path, is_there: bool) -> None:
+def test_health_checks_run_in_application_namespace(tmp_path: Path, is_there: bool) -> None:
     require_networks()
     port, admin, other = free_ports(3)
     config = ServiceConfig(service="a", ports={"main": port})

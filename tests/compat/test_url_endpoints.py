@@ -1,4 +1,4 @@
-"""Debian's etcdctl with endpoints given as URLs: its connections then name a URL as authority."""
+"""Tests Debian's etcdctl with URL endpoints, for which it sends a URL as the HTTP/2 authority."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def etcdctl(endpoint: str, *arguments: str) -> str:
 
 
 def leader_of(servers: list[Server]) -> tuple[Server | None, int, list[int]]:
-    """The leading server, its id, and the ids of the others."""
+    """Returns the leader, its ID and the IDs of the other members."""
     found: tuple[Server | None, int] = None, 0
     others = []
     for server in servers:
@@ -45,7 +45,7 @@ def leader_of(servers: list[Server]) -> tuple[Server | None, int, list[int]]:
 
 def test_every_maintenance_command(tmp_path: Path) -> None:
     with make_cluster(tmp_path, size=3) as cluster:
-        until(lambda: leader_of(cluster.servers)[0], "somebody leads")
+        until(lambda: leader_of(cluster.servers)[0], "a leader is elected")
         leader, _, others = leader_of(cluster.servers)
         assert leader is not None
         endpoint = leader.endpoint
@@ -58,10 +58,10 @@ def test_every_maintenance_command(tmp_path: Path) -> None:
         assert etcdctl(endpoint, "member", "list").count("started") == 3
         target = f"{others[0]:x}"
         assert target in etcdctl(endpoint, "move-leader", target)
-        until(lambda: leader_of(cluster.servers)[1] == others[0], "the other one leads")
+        until(lambda: leader_of(cluster.servers)[1] == others[0], "leadership is transferred")
 
 
-def test_the_client_port_answers_http_too(tmp_path: Path) -> None:
+def test_client_port_also_serves_http(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         endpoint = cluster.servers[0].endpoint
         etcdctl(endpoint, "put", "k", "v")
@@ -74,7 +74,7 @@ def test_the_client_port_answers_http_too(tmp_path: Path) -> None:
                 assert text in answer.read().decode()
 
 
-def test_http_moves_away_from_the_client_port_when_told_so(tmp_path: Path) -> None:
+def test_listen_client_http_urls_disables_http_on_client_port(tmp_path: Path) -> None:
     port = "--listen-client-http-urls=http://127.0.0.1:0"
     with make_cluster(tmp_path, extra=(port,)) as cluster:
         endpoint = cluster.servers[0].endpoint

@@ -1,4 +1,4 @@
-"""A real Envoy lets callers without a key call as often as a document says."""
+"""Tests that a real Envoy gateway rate-limits clients that have no API key."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_each_httproute_has_its_own_limit(tmp_path: Path) -> None:
         program.stop()
 
 
-def test_callers_without_a_key_have_limits(tmp_path: Path) -> None:
+def test_anonymous_clients_are_rate_limited(tmp_path: Path) -> None:
     program = Program("order")
     ports = {"order": program.server_port, "payment": program.server_port}
     gateway = Gateway(tmp_path, ports, ORDER)
@@ -87,15 +87,15 @@ def test_callers_without_a_key_have_limits(tmp_path: Path) -> None:
 
     try:
         assert gateway.discovery.refused == []
-        # All open routes of the document count together, however a request comes to them.
+        # All open routes of a resource share one limit, whichever match selects them.
         grpc = {"content-type": "application/grpc"}
         assert [status(path) for path in ("/prices", "/costs", "/news")] == [200] * 3
         assert status("/prices") == 429
         refused = gateway.ask("order", "/costs")
         assert json.loads(refused.text)["error"] == "too_often"
-        assert status("/news", **grpc) == 200  # gRPC has its status in a trailer
+        assert status("/news", **grpc) == 200  # gRPC reports its status in a trailer
         assert [status("/prices", "127.0.0.2") for _ in range(3)] == [200, 200, 429]
-        # Those with a key have plans.
+        # Clients with an API key are limited by their plan instead.
         for host in ("order", "payment"):
             assert {gateway.ask(host, x_api_key="good").status for _ in range(9)} == {200}
     finally:
