@@ -1,4 +1,4 @@
-# What the services of tests/compat/test_envoy.py are for. The words in capitals are replaced there.
+# Resources for the services in tests/compat/test_envoy.py, which replaces the uppercase placeholders.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: repeated}

@@ -1,5 +1,5 @@
-# Every field that documents may have, at least once: proxies must take whatever comes of it.
-# FOLDER has certificates.
+# Uses every supported field at least once. Proxies must accept the resulting configuration.
+# FOLDER is replaced with a directory of certificates.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: requests}

@@ -1,4 +1,4 @@
-# Each field of the Gateway API at least once.
+# Uses every Gateway API field at least once.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata: {name: any}

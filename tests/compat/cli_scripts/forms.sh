@@ -1,4 +1,4 @@
-# Every form of output of every answer, flags in Go's spellings, and flags before the command.
+# Every output format of every command, Go-style flag syntax, and flags before the command.
 . "$LIB"
 t put a 1
 t put b '<&> "quoted" \back é'
@@ -7,7 +7,7 @@ for form in simple json fields table; do t endpoint hashkv -w $form; done
 for form in simple json fields; do
   t get '' --prefix -w $form
   t get nothing -w $form
-  [ $form = json ] || t get b --hex -w $form  # etcdctl 3.4 leaves ids in JSON as they are
+  [ $form = json ] || t get b --hex -w $form  # etcdctl 3.4 ignores --hex for IDs in JSON
   t put a 2 --prev-kv -w $form
   t put gone x -w $form
   t del gone --prev-kv -w $form
@@ -40,13 +40,13 @@ t get --write-out=json a
 t get a --order=descend --sort-by=version --prefix
 t alarm list -w json
 t alarm disarm -w json
-# The id of a cluster may have fewer digits than another one's.
+# Cluster IDs vary in length.
 t member add extra --learner --peer-urls=http://127.0.0.1:9 | tr -s ' '
 id=$(ctl member list | awk -F, '/unstarted/ {print $1}')
 t member list | sort -t, -k2
 t member update "$id" --peer-urls=http://127.0.0.1:10 | tr -s ' '
 t member remove "$id" | tr -s ' '
-# Last, since etcdctl carries them out before it finds that it cannot show them.
+# These run last, because etcdctl executes them before it rejects the output format.
 for command in 'put a 1' 'get a' 'del a' 'lease list' 'lease grant 5' 'alarm list'; do
   t $command -w table
 done

@@ -1,4 +1,4 @@
-# What is said about wrong command lines, with which exit code.
+# Error messages and exit codes for invalid command lines.
 . "$LIB"
 t get
 t get a b --prefix

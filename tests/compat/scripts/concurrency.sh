@@ -1,4 +1,4 @@
-# Locks and elections, by etcdctl's client-side recipes.
+# Locks and elections, using etcdctl's client-side recipes.
 . "$LIB"
 t lock mutex echo inside
 t lock mutex -- sh -c 'echo "rev $ETCD_LOCK_REV key ${ETCD_LOCK_KEY%%/*}"; exit 7'

@@ -1,4 +1,4 @@
-# put, get in every form, del, and the errors of each.
+# put, get with all its options, del, and their errors.
 . "$LIB"
 t put foo bar
 t put foo bar2 --prev-kv

@@ -1,4 +1,4 @@
-# Leases: grant, attach, list, keep alive, revoke, expiry, and dead ones.
+# Leases: grant, attach, list, keep-alive, revoke, expiry, and operations on expired leases.
 . "$LIB"
 t lease grant 1000
 id=$(ctl lease list | tail -n 1)

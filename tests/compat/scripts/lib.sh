@@ -1,5 +1,5 @@
-# Sourced by every script. `t ARGS…` runs etcdctl as a person would, and prints the command, what came
-# out (both streams) and the exit code. ENDPOINT, ETCDCTL and SCRATCH come from the test.
+# Sourced by every script. `t ARGS…` runs etcdctl and prints the command, its stdout and stderr,
+# and its exit code. The test sets ENDPOINT, ETCDCTL and SCRATCH.
 export ETCDCTL_API=3
 cd "$SCRATCH"
 
@@ -11,7 +11,7 @@ t() {
   printf '[exit %s]\n' "$?"
 }
 
-# Like `t`, with standard input from the second argument on line one.
+# ti INPUT ARGS…: like `t`, but passes INPUT on stdin.
 ti() {
   local input=$1
   shift
@@ -20,7 +20,7 @@ ti() {
   printf '[exit %s]\n' "$?"
 }
 
-# bg FILE ARGS…: starts a long-running command; its pid stands in $!.
+# bg FILE ARGS…: starts a long-running command; its PID is in $!.
 bg() {
   : >"$1"
   local out=$1
@@ -29,7 +29,7 @@ bg() {
   "$ETCDCTL" --endpoints="$ENDPOINT" "$@" >"$out" 2>&1 &
 }
 
-# watchers: how many watch, as the server exports it.
+# watchers: prints the number of watchers from the server's metrics.
 watchers() {
   local line
   exec 3<>"/dev/tcp/${ENDPOINT%:*}/${ENDPOINT#*:}"
@@ -40,27 +40,27 @@ watchers() {
   exec 3>&-
 }
 
-# wait_watchers N: until so many watch (a minute at most).
+# wait_watchers N: waits up to a minute until there are N watchers.
 wait_watchers() {
   local i
   for i in $(seq 600); do
     [ "$(watchers)" = "$1" ] && return
     sleep 0.1
   done
-  echo "not $1 but $(watchers) watch:"
+  echo "expected $1 watchers, found $(watchers):"
 }
 
-# wait_lines FILE N: until FILE has N lines (a minute at most).
+# wait_lines FILE N: waits up to a minute until FILE has N lines.
 wait_lines() {
   local i
   for i in $(seq 1200); do
     [ "$(wc -l <"$1")" -ge "$2" ] && return
     sleep 0.05
   done
-  echo "only $(wc -l <"$1") of $2 lines came:"
+  echo "only $(wc -l <"$1") of $2 lines received:"
 }
 
-# wait_keys PREFIX N: until there are N keys (a minute at most).
+# wait_keys PREFIX N: waits up to a minute until there are N keys.
 wait_keys() {
   local i
   for i in $(seq 600); do

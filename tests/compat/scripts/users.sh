@@ -1,4 +1,4 @@
-# Users, roles, permissions, and what each user may do.
+# Users, roles and permissions, and their enforcement.
 . "$LIB"
 t user add al:pw
 t user add al:pw

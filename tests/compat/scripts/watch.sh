@@ -1,4 +1,4 @@
-# Watches: live, prefix, range, from a past revision, filters by option, compacted, with commands.
+# Watches: live, prefix, range, from a past revision, with options, compacted, and with commands.
 . "$LIB"
 t put before 0
 bg w1 watch foo

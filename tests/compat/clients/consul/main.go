@@ -1,7 +1,7 @@
-// Uses Consul's own Go client as a program would: every family of calls, checked.
+// Exercises each API group of Consul's official Go client.
 //
-// Argument: a member's address. It says "kill the leader" when it wants that, and reads a line once
-// it has happened.
+// Argument: a member's address. Prints "kill the leader", then waits for a line on
+// stdin that confirms the kill.
 package main
 
 import (
@@ -21,7 +21,7 @@ func main() {
 	keys(client)
 	transactions(client)
 	semaphore(client)
-	lostLeader(client)
+	leaderFailover(client)
 	fmt.Println("go: all passed")
 }
 
@@ -31,9 +31,9 @@ func check(err error) {
 	}
 }
 
-func want(what string, got, wanted any) {
-	if !reflect.DeepEqual(got, wanted) {
-		panic(fmt.Sprintf("%s: %v, not %v", what, got, wanted))
+func want(what string, got, expected any) {
+	if !reflect.DeepEqual(got, expected) {
+		panic(fmt.Sprintf("%s: got %v, want %v", what, got, expected))
 	}
 }
 
@@ -44,73 +44,73 @@ func register(client *api.Client, id string, port int) {
 	}))
 }
 
-// passing waits until so many instances pass their checks, by blocking queries alone.
+// passing uses blocking queries to wait until count instances pass their checks.
 func passing(client *api.Client, count int) []*api.ServiceEntry {
-	ask := &api.QueryOptions{WaitTime: 30 * time.Second}
+	query := &api.QueryOptions{WaitTime: 30 * time.Second}
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); {
-		found, meta, err := client.Health().Service("go", "blue", true, ask)
+		found, meta, err := client.Health().Service("go", "blue", true, query)
 		check(err)
-		want("a known leader", meta.KnownLeader, true)
+		want("known leader", meta.KnownLeader, true)
 		if len(found) == count {
 			return found
 		}
-		ask.WaitIndex = meta.LastIndex
+		query.WaitIndex = meta.LastIndex
 	}
-	panic(fmt.Sprintf("waited in vain for %d instances", count))
+	panic(fmt.Sprintf("timed out waiting for %d instances", count))
 }
 
 func services(client *api.Client) {
 	agent := client.Agent()
 	name, err := agent.NodeName()
 	check(err)
-	none, meta, err := client.Health().Service("nobody", "", false, nil)
+	none, meta, err := client.Health().Service("unknown", "", false, nil)
 	check(err)
-	want("instances of nobody", len(none), 0)
-	want("an index to wait for", meta.LastIndex > 0, true)
+	want("instances of an unknown service", len(none), 0)
+	want("nonzero index", meta.LastIndex > 0, true)
 
 	register(client, "go-1", 8080)
 	passing(client, 0)
 	go func() { check(agent.UpdateTTL("service:go-1", "it is ready", api.HealthPassing)) }()
 	one := passing(client, 1)[0]
-	want("its node", one.Node.Node, name)
-	want("its port", one.Service.Port, 8080)
-	want("its metadata", one.Service.Meta["zone"], "a")
-	want("its weight", one.Service.Weights.Passing, 1)
+	want("node", one.Node.Node, name)
+	want("port", one.Service.Port, 8080)
+	want("metadata", one.Service.Meta["zone"], "a")
+	want("weight", one.Service.Weights.Passing, 1)
 	register(client, "go-2", 8081)
 	go func() { check(agent.PassTTL("service:go-2", "")) }()
 	passing(client, 2)
 
 	status, info, err := agent.AgentHealthServiceByID("go-1")
 	check(err)
-	want("the health of one", status+info.Service.ID, api.HealthPassing+"go-1")
+	want("instance health", status+info.Service.ID, api.HealthPassing+"go-1")
 	check(agent.EnableServiceMaintenance("go-1", "a new disk"))
-	want("who is left", passing(client, 1)[0].Service.ID, "go-2")
+	want("remaining instance", passing(client, 1)[0].Service.ID, "go-2")
 	check(agent.DisableServiceMaintenance("go-1"))
 	passing(client, 2)
 	listed, err := agent.ServicesWithFilter(`Service == "go" and Port == 8081`)
 	check(err)
-	want("the filtered ones", len(listed), 1)
+	want("filtered services", len(listed), 1)
 	check(agent.ServiceDeregister("go-2"))
 	passing(client, 1)
 	tags, _, err := client.Catalog().Services(nil)
 	check(err)
-	want("the tags of the service", tags["go"], []string{"blue"})
+	want("service tags", tags["go"], []string{"blue"})
 }
 
 func keys(client *api.Client) {
 	kv := client.KV()
 	missing, _, err := kv.Get("go/missing", nil)
 	check(err)
-	want("a key that is not there", missing == nil, true)
+	want("missing key", missing == nil, true)
 	_, err = kv.Put(&api.KVPair{Key: "go/a", Value: []byte("1"), Flags: 1 << 63}, nil)
 	check(err)
 	pair, meta, err := kv.Get("go/a", nil)
 	check(err)
-	want("its flags", pair.Flags, uint64(1<<63))
+	want("flags", pair.Flags, uint64(1<<63))
 	go func() {
 		done, _, err := kv.CAS(&api.KVPair{Key: "go/a", Value: []byte("2"), ModifyIndex: pair.ModifyIndex}, nil)
 		check(err)
-		want("a write of the newest version", done, true)
+		want("CAS with the current index", done, true)
 	}()
 	for string(pair.Value) != "2" {
 		pair, meta, err = kv.Get("go/a", &api.QueryOptions{WaitIndex: meta.LastIndex, WaitTime: 30 * time.Second})
@@ -118,42 +118,42 @@ func keys(client *api.Client) {
 	}
 	done, _, err := kv.CAS(&api.KVPair{Key: "go/a", Value: []byte("3"), ModifyIndex: 1}, nil)
 	check(err)
-	want("a write of an old version", done, false)
+	want("CAS with a stale index", done, false)
 	_, err = kv.Put(&api.KVPair{Key: "go/b/c"}, nil)
 	check(err)
 	names, _, err := kv.Keys("go/", "/", nil)
 	check(err)
-	want("the names", names, []string{"go/a", "go/b/"})
+	want("key names", names, []string{"go/a", "go/b/"})
 	pairs, _, err := kv.List("go/", nil)
 	check(err)
-	want("all below", len(pairs), 2)
+	want("keys under the prefix", len(pairs), 2)
 }
 
 func transactions(client *api.Client) {
 	set := &api.KVTxnOp{Verb: api.KVSet, Key: "go/txn", Value: []byte("x")}
 	get := &api.KVTxnOp{Verb: api.KVGet, Key: "go/txn"}
 	missing := &api.KVTxnOp{Verb: api.KVGet, Key: "go/missing"}
-	done, answer, _, err := client.Txn().Txn(api.TxnOps{{KV: set}, {KV: missing}}, nil)
+	done, response, _, err := client.Txn().Txn(api.TxnOps{{KV: set}, {KV: missing}}, nil)
 	check(err)
-	want("a transaction that fails", done, false)
-	want("the operation that fails", answer.Errors[0].OpIndex, 1)
-	done, answer, _, err = client.Txn().Txn(api.TxnOps{{KV: set}, {KV: get}}, nil)
+	want("failing transaction", done, false)
+	want("failing operation", response.Errors[0].OpIndex, 1)
+	done, response, _, err = client.Txn().Txn(api.TxnOps{{KV: set}, {KV: get}}, nil)
 	check(err)
-	want("a transaction", done, true)
-	want("its read", string(answer.Results[1].KV.Value), "x")
+	want("transaction", done, true)
+	want("value read in the transaction", string(response.Results[1].KV.Value), "x")
 }
 
-// semaphore has two places, for which three ask.
+// semaphore has three clients contend for two slots.
 func semaphore(client *api.Client) {
 	var held []*api.Semaphore
 	for range 2 {
-		place, err := client.SemaphorePrefix("go/places", 2)
+		slot, err := client.SemaphorePrefix("go/slots", 2)
 		check(err)
-		_, err = place.Acquire(nil)
+		_, err = slot.Acquire(nil)
 		check(err)
-		held = append(held, place)
+		held = append(held, slot)
 	}
-	third, err := client.SemaphorePrefix("go/places", 2)
+	third, err := client.SemaphorePrefix("go/slots", 2)
 	check(err)
 	got := make(chan struct{})
 	go func() {
@@ -163,7 +163,7 @@ func semaphore(client *api.Client) {
 	}()
 	select {
 	case <-got:
-		panic("three hold two places")
+		panic("three clients hold two slots")
 	case <-time.After(200 * time.Millisecond):
 	}
 	check(held[0].Release())
@@ -173,8 +173,8 @@ func semaphore(client *api.Client) {
 	check(third.Destroy())
 }
 
-// lostLeader holds a lock, for which another waits, while the leader is killed.
-func lostLeader(client *api.Client) {
+// leaderFailover checks that a held lock survives a leader failover.
+func leaderFailover(client *api.Client) {
 	options := func() *api.LockOptions {
 		return &api.LockOptions{Key: "go/lock", SessionTTL: "20s", MonitorRetries: 5}
 	}
@@ -196,16 +196,16 @@ func lostLeader(client *api.Client) {
 	}()
 	select {
 	case <-lost:
-		panic("the lock is lost")
+		panic("lost the lock")
 	case <-got:
-		panic("two hold one lock")
+		panic("two clients hold the same lock")
 	case <-time.After(time.Second):
 	}
 	check(mine.Unlock())
 	<-got
 	check(other.Unlock())
 	check(other.Destroy())
-	want("the instance after it", passing(client, 1)[0].Service.ID, "go-1")
+	want("instance after the failover", passing(client, 1)[0].Service.ID, "go-1")
 	check(client.Agent().ServiceDeregister("go-1"))
 	passing(client, 0)
 	_, err = client.KV().DeleteTree("go/", nil)

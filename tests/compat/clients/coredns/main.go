@@ -1,4 +1,4 @@
-// CoreDNS with the plugins that its test needs: all of them take many minutes to build.
+// CoreDNS with only the plugins that the test needs. A full build takes many minutes.
 package main
 
 import (

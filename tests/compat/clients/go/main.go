@@ -1,7 +1,7 @@
-// Uses etcd's own Go client as a program would: every family of calls, checked.
+// Exercises each API group of etcd's official Go client.
 //
-// Argument: the endpoints, with commas. It says "kill the leader" when it wants that, and reads a
-// line once it has happened.
+// Argument: comma-separated endpoints. Prints "kill the leader", then waits for a line on
+// stdin that confirms the kill.
 package main
 
 import (
@@ -32,7 +32,7 @@ func main() {
 	leases(ctx, client)
 	recipes(ctx, client)
 	services(ctx, client)
-	lostLeader(ctx, client)
+	leaderFailover(ctx, client)
 	users(ctx, client)
 	fmt.Println("go: all passed")
 }
@@ -43,9 +43,9 @@ func check(err error) {
 	}
 }
 
-func want(what string, got, wanted any) {
-	if !reflect.DeepEqual(got, wanted) {
-		panic(fmt.Sprintf("%s: %v, not %v", what, got, wanted))
+func want(what string, got, expected any) {
+	if !reflect.DeepEqual(got, expected) {
+		panic(fmt.Sprintf("%s: got %v, want %v", what, got, expected))
 	}
 }
 
@@ -63,10 +63,10 @@ func keys(ctx context.Context, client *clientv3.Client) {
 	check(err)
 	again, err := client.Put(ctx, "greeting", "again", clientv3.WithPrevKV())
 	check(err)
-	want("the value before", string(again.PrevKv.Value), "hello")
+	want("previous value", string(again.PrevKv.Value), "hello")
 	old, err := client.Get(ctx, "greeting", clientv3.WithRev(first.Header.Revision))
 	check(err)
-	want("the old revision", string(old.Kvs[0].Value), "hello")
+	want("value at the old revision", string(old.Kvs[0].Value), "hello")
 
 	for number := range 10 {
 		_, err := client.Put(ctx, fmt.Sprintf("many/%d", number), fmt.Sprint(9-number))
@@ -75,16 +75,16 @@ func keys(ctx context.Context, client *clientv3.Client) {
 	sorted, err := client.Get(ctx, "many/", clientv3.WithPrefix(), clientv3.WithLimit(3),
 		clientv3.WithSort(clientv3.SortByValue, clientv3.SortAscend))
 	check(err)
-	want("the count", sorted.Count, int64(10))
-	want("the smallest value", string(sorted.Kvs[0].Key), "many/9")
-	gone, err := client.Delete(ctx, "many/", clientv3.WithPrefix())
+	want("count", sorted.Count, int64(10))
+	want("key with the smallest value", string(sorted.Kvs[0].Key), "many/9")
+	deleted, err := client.Delete(ctx, "many/", clientv3.WithPrefix())
 	check(err)
-	want("how many are deleted", gone.Deleted, int64(10))
+	want("deleted keys", deleted.Deleted, int64(10))
 
 	_, err = client.Compact(ctx, again.Header.Revision)
 	check(err)
 	_, err = client.Get(ctx, "greeting", clientv3.WithRev(first.Header.Revision))
-	want("the compacted revision", fmt.Sprint(err),
+	want("error for a compacted revision", fmt.Sprint(err),
 		"etcdserver: mvcc: required revision has been compacted")
 }
 
@@ -97,9 +97,9 @@ func transactions(ctx context.Context, client *clientv3.Client) {
 		Else(clientv3.OpPut("won", "no")).
 		Commit()
 	check(err)
-	want("the branch", done.Succeeded, true)
-	want("the read in it", string(done.Responses[1].GetResponseRange().Kvs[0].Value), "again")
-	want("the put in it", get(ctx, client, "won")+get(ctx, client, "nested"), "yesyes")
+	want("transaction succeeded", done.Succeeded, true)
+	want("value read in the transaction", string(done.Responses[1].GetResponseRange().Kvs[0].Value), "again")
+	want("values written in the transaction", get(ctx, client, "won")+get(ctx, client, "nested"), "yesyes")
 }
 
 func leases(ctx context.Context, client *clientv3.Client) {
@@ -109,17 +109,17 @@ func leases(ctx context.Context, client *clientv3.Client) {
 	check(err)
 	alive, err := client.KeepAlive(ctx, lease.ID)
 	check(err)
-	want("the time it gets", (<-alive).TTL, int64(60))
-	told, err := client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
+	want("renewed TTL", (<-alive).TTL, int64(60))
+	info, err := client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 	check(err)
-	want("its key", string(told.Keys[0]), "leased")
+	want("attached key", string(info.Keys[0]), "leased")
 	_, err = client.Revoke(ctx, lease.ID)
 	check(err)
-	want("its key after the end", get(ctx, client, "leased"), "")
+	want("attached key after revocation", get(ctx, client, "leased"), "")
 }
 
-// lostLeader writes on, watches and holds a lock while the leader is killed.
-func lostLeader(ctx context.Context, client *clientv3.Client) {
+// leaderFailover writes, watches and holds a lock during a leader failover.
+func leaderFailover(ctx context.Context, client *clientv3.Client) {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(20))
 	check(err)
 	lock := concurrency.NewMutex(session, "/held")
@@ -145,31 +145,31 @@ func lostLeader(ctx context.Context, client *clientv3.Client) {
 
 	next := 0
 	for next < last {
-		answer, open := <-watch
-		if !open || answer.Err() != nil {
-			// A client that requires a leader is told when there is none, and asks again.
+		response, open := <-watch
+		if !open || response.Err() != nil {
+			// WithRequireLeader cancels the watch when there is no leader, so reopen it.
 			watch = client.Watch(ctx, "count/", clientv3.WithPrefix(),
 				clientv3.WithRev(revision(ctx, client, next)))
 			continue
 		}
-		for _, event := range answer.Events {
+		for _, event := range response.Events {
 			number := 0
 			_, err := fmt.Sscanf(string(event.Kv.Key), "count/%d", &number)
 			check(err)
-			if number > next { // a smaller one was put again, as its answer was lost
-				panic(fmt.Sprintf("the watch left out %d: it went on with %d", next, number))
+			if number > next { // a smaller number is a retry after a lost response
+				panic(fmt.Sprintf("the watch skipped %d: it continued with %d", next, number))
 			}
 			next = max(next, number+1)
 		}
 	}
-	kept, err := client.Txn(ctx).If(lock.IsOwner()).Commit()
+	owned, err := client.Txn(ctx).If(lock.IsOwner()).Commit()
 	check(err)
-	want("the lock is still held", kept.Succeeded, true)
+	want("lock still held", owned.Succeeded, true)
 	check(lock.Unlock(ctx))
 	check(session.Close())
 }
 
-// put tries until it is done, as the same key and value may be put twice.
+// put retries until it succeeds. Writing the same key and value twice is harmless.
 func put(ctx context.Context, client *clientv3.Client, number int) {
 	for {
 		short, cancel := context.WithTimeout(ctx, 3*time.Second)

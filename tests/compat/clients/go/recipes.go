@@ -19,7 +19,7 @@ func recipes(ctx context.Context, client *clientv3.Client) {
 	check(err)
 	locks(ctx, one, other)
 	elections(ctx, one, other)
-	memory(ctx, client)
+	transfers(ctx, client)
 	barriers(client, one, other)
 	queues(client)
 	readers(one, other)
@@ -31,7 +31,7 @@ func recipes(ctx context.Context, client *clientv3.Client) {
 func locks(ctx context.Context, one, other *concurrency.Session) {
 	first, second := concurrency.NewMutex(one, "/lock"), concurrency.NewMutex(other, "/lock")
 	check(first.Lock(ctx))
-	want("a lock that is held", second.TryLock(ctx), concurrency.ErrLocked)
+	want("TryLock on a held lock", second.TryLock(ctx), concurrency.ErrLocked)
 	got := make(chan error)
 	go func() { got <- second.Lock(ctx) }()
 	check(first.Unlock(ctx))
@@ -45,19 +45,19 @@ func elections(ctx context.Context, one, other *concurrency.Session) {
 	first, second := concurrency.NewElection(one, "/vote"), concurrency.NewElection(other, "/vote")
 	check(first.Campaign(ctx, "first"))
 	seen := second.Observe(ctx)
-	want("who leads", string((<-seen).Kvs[0].Value), "first")
+	want("leader", string((<-seen).Kvs[0].Value), "first")
 	check(first.Proclaim(ctx, "still first"))
-	want("what it says", string((<-seen).Kvs[0].Value), "still first")
+	want("proclaimed value", string((<-seen).Kvs[0].Value), "still first")
 	elected := make(chan error)
 	go func() { elected <- second.Campaign(ctx, "second") }()
 	check(first.Resign(ctx))
 	check(<-elected)
-	want("who leads then", string((<-seen).Kvs[0].Value), "second")
+	want("next leader", string((<-seen).Kvs[0].Value), "second")
 	check(second.Resign(ctx))
 }
 
-// memory moves amounts between two keys, by four programs at once.
-func memory(ctx context.Context, client *clientv3.Client) {
+// transfers runs STM transfers between two keys from four goroutines.
+func transfers(ctx context.Context, client *clientv3.Client) {
 	for _, key := range []string{"account/a", "account/b"} {
 		_, err := client.Put(ctx, key, "100")
 		check(err)
@@ -74,7 +74,7 @@ func memory(ctx context.Context, client *clientv3.Client) {
 					stm.Put("account/b", fmt.Sprint(b+1))
 					return nil
 				})
-				// Its second read may ask a member that has not come as far as the first one.
+				// The second read may go to a member that lags behind the first.
 				if err != rpctypes.ErrFutureRev {
 					check(err)
 					moved++
@@ -83,7 +83,7 @@ func memory(ctx context.Context, client *clientv3.Client) {
 		})
 	}
 	all.Wait()
-	want("the accounts", get(ctx, client, "account/a")+" "+get(ctx, client, "account/b"), "60 140")
+	want("balances", get(ctx, client, "account/a")+" "+get(ctx, client, "account/b"), "60 140")
 }
 
 func barriers(client *clientv3.Client, one, other *concurrency.Session) {
@@ -121,7 +121,7 @@ func queues(client *clientv3.Client) {
 		check(err)
 		order += word + " "
 	}
-	want("the order", order, "a b c early late ")
+	want("dequeue order", order, "a b c early late ")
 }
 
 func readers(one, other *concurrency.Session) {
@@ -136,7 +136,7 @@ func readers(one, other *concurrency.Session) {
 	check(second.Unlock())
 }
 
-// cached reads by a client that keeps what it has read until somebody else writes it.
+// cached checks that the leasing client's cache is invalidated by another client's write.
 func cached(ctx context.Context, client *clientv3.Client) {
 	mine, closeMine, err := leasing.NewKV(client, "leasing/")
 	check(err)
@@ -149,6 +149,6 @@ func cached(ctx context.Context, client *clientv3.Client) {
 		check(err)
 		found, err := mine.Get(ctx, "cached")
 		check(err)
-		want("the cached key", string(found.Kvs[0].Value), value)
+		want("cached value", string(found.Kvs[0].Value), value)
 	}
 }

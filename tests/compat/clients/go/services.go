@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/peer"
 )
 
-// services has gRPC find two servers by their names in the store, and lose one.
+// services resolves two gRPC servers through etcd's resolver, then removes one.
 func services(ctx context.Context, client *clientv3.Client) {
 	manager, err := endpoints.NewManager(client, "shop")
 	check(err)
@@ -45,7 +45,7 @@ func serve() string {
 	return listener.Addr().String()
 }
 
-// reached returns once ten calls in a row reach all of these servers and no other.
+// reached waits until ten consecutive calls reach exactly these servers.
 func reached(ctx context.Context, connection *grpc.ClientConn, addresses []string) {
 	for {
 		seen := map[string]bool{}

@@ -8,7 +8,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// users has one client change roles, which ends the signed token of another: that one logs in again by itself.
+// users checks that a client reauthenticates automatically after a role change invalidates its JWT.
 func users(ctx context.Context, client *clientv3.Client) {
 	for _, name := range []string{"root", "al"} {
 		_, err := client.UserAdd(ctx, name, name)
@@ -26,19 +26,19 @@ func users(ctx context.Context, client *clientv3.Client) {
 		check(err)
 		_, err = al.Put(ctx, "by-al", fmt.Sprint(number))
 		check(err)
-		want("what al reads", get(ctx, al, "by-al"), fmt.Sprint(number))
+		want("value read by al", get(ctx, al, "by-al"), fmt.Sprint(number))
 	}
 	_, err = root.AuthDisable(ctx)
 	check(err)
 }
 
 func logIn(client *clientv3.Client, name string) *clientv3.Client {
-	made, err := clientv3.New(clientv3.Config{
+	authenticated, err := clientv3.New(clientv3.Config{
 		Endpoints:   client.Endpoints(),
 		DialTimeout: 5 * time.Second,
 		Username:    name,
 		Password:    name,
 	})
 	check(err)
-	return made
+	return authenticated
 }

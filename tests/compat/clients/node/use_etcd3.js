@@ -1,7 +1,7 @@
-// Uses the npm package `etcd3` as a program would: every family of calls, checked.
+// Exercises each API group of the npm package `etcd3`.
 //
-// Argument: the endpoints, with commas. It says "kill the leader" when it wants that, and reads a
-// line once it has happened.
+// Argument: comma-separated endpoints. Prints "kill the leader", then waits for a line on
+// stdin that confirms the kill.
 const assert = require('node:assert/strict');
 const { once } = require('node:events');
 const { setTimeout: sleep } = require('node:timers/promises');
@@ -66,7 +66,7 @@ async function elections() {
   await seen.cancel();
 }
 
-// Tries until it is done, as the same key and value may be put twice.
+// Retries a put. Writing the same key and value twice is harmless.
 async function put(key) {
   for (let tries = 0; tries < 200; tries++) {
     try {
@@ -78,15 +78,15 @@ async function put(key) {
   throw new Error(`no put of ${key} succeeded`);
 }
 
-// Writes on, watches and keeps a lease while the leader is killed.
-async function lostLeader() {
+// Writes, watches and holds a lease during a leader failover.
+async function leaderFailover() {
   const lease = client.lease(30);
   await lease.put('kept').value('x');
   let next = 0;
   const watcher = await client.watch().prefix('count/').create();
   watcher.on('put', (pair) => {
     const number = Number(pair.key.toString().slice('count/'.length));
-    assert.ok(number <= next, `the watch left out ${next}: it went on with ${number}`);
+    assert.ok(number <= next, `the watch skipped ${next}: it continued with ${number}`);
     next = Math.max(next, number + 1);
   });
 
@@ -105,7 +105,7 @@ async function lostLeader() {
 }
 
 async function main() {
-  for (const part of [keys, leases, locks, elections, lostLeader]) await part();
+  for (const part of [keys, leases, locks, elections, leaderFailover]) await part();
   console.log('node: all passed');
   client.close();
   process.exit(0);

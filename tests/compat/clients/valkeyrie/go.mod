@@ -2,7 +2,7 @@ module traefik
 
 go 1.26
 
-// The versions that Traefik 3.7.13 has.
+// The versions that Traefik 3.7.13 uses.
 require (
 	github.com/kvtools/etcdv3 v1.0.3
 	github.com/kvtools/valkeyrie v1.0.0

@@ -1,7 +1,7 @@
-// Uses the library by which Traefik reads its settings from etcd, in the way that Traefik does.
+// Exercises valkeyrie in the way that Traefik uses it to read its configuration from etcd.
 //
-// Argument: the endpoints, with commas. It says "kill the leader" when it wants that, and reads a
-// line once it has happened.
+// Argument: comma-separated endpoints. Prints "kill the leader", then waits for a line on
+// stdin that confirms the kill.
 package main
 
 import (
@@ -32,9 +32,9 @@ func main() {
 	check(err)
 	defer settings.Close()
 
-	there, err := settings.Exists(ctx, root+"/nothing", nil)
+	exists, err := settings.Exists(ctx, root+"/nothing", nil)
 	check(err)
-	want("a key that is not there", there, false)
+	want("missing key exists", exists, false)
 	check(settings.Put(ctx, rule, []byte("Host(`shop.test`)"), nil))
 	conditions(ctx, settings)
 
@@ -43,7 +43,7 @@ func main() {
 	for number := range 3 {
 		check(settings.Put(ctx, fmt.Sprintf(servers, number), []byte("http://127.0.0.1"), nil))
 	}
-	seen(ctx, settings, changes, 4)
+	waitForKeys(ctx, settings, changes, 4)
 	fmt.Println("kill the leader")
 	_, err = bufio.NewReader(os.Stdin).ReadString('\n')
 	check(err)
@@ -52,22 +52,22 @@ func main() {
 			check(ctx.Err())
 		}
 	}
-	seen(ctx, settings, changes, 7)
+	waitForKeys(ctx, settings, changes, 7)
 	check(settings.DeleteTree(ctx, root))
 	_, err = settings.List(ctx, root, nil)
-	want("the settings at the end", errors.Is(err, store.ErrKeyNotFound), true)
+	want("tree deleted", errors.Is(err, store.ErrKeyNotFound), true)
 	fmt.Println("valkeyrie: all passed")
 }
 
 func conditions(ctx context.Context, settings store.Store) {
 	pair, err := settings.Get(ctx, rule, &store.ReadOptions{Consistent: true})
 	check(err)
-	want("the rule", string(pair.Value), "Host(`shop.test`)")
+	want("rule", string(pair.Value), "Host(`shop.test`)")
 	_, newer, err := settings.AtomicPut(ctx, rule, []byte("Host(`new.test`)"), pair, nil)
 	check(err)
 	_, _, err = settings.AtomicPut(ctx, rule, []byte("late"), pair, nil)
-	want("a change of an old version", errors.Is(err, store.ErrKeyModified), true)
-	want("the version", newer.LastIndex > pair.LastIndex, true)
+	want("write with a stale version rejected", errors.Is(err, store.ErrKeyModified), true)
+	want("version increased", newer.LastIndex > pair.LastIndex, true)
 
 	lock, err := settings.NewLock(ctx, "locks/shop", nil)
 	check(err)
@@ -76,19 +76,19 @@ func conditions(ctx context.Context, settings store.Store) {
 	check(lock.Unlock(ctx))
 }
 
-// seen reads everything again at each change, until it has so many keys.
-func seen(ctx context.Context, settings store.Store, changes <-chan []*store.KVPair, keys int) {
+// waitForKeys lists the tree after each change until it has the given number of keys.
+func waitForKeys(ctx context.Context, settings store.Store, changes <-chan []*store.KVPair, keys int) {
 	for {
 		select {
 		case _, open := <-changes:
-			want("the watch goes on", open, true)
+			want("watch open", open, true)
 			pairs, err := settings.List(ctx, root, nil)
 			check(err)
 			if len(pairs) == keys {
 				return
 			}
 		case <-ctx.Done():
-			panic(fmt.Sprintf("waited in vain for %d keys", keys))
+			panic(fmt.Sprintf("timed out waiting for %d keys", keys))
 		}
 	}
 }
@@ -99,8 +99,8 @@ func check(err error) {
 	}
 }
 
-func want(what string, got, wanted any) {
-	if got != wanted {
-		panic(fmt.Sprintf("%s: %v, not %v", what, got, wanted))
+func want(what string, got, expected any) {
+	if got != expected {
+		panic(fmt.Sprintf("%s: got %v, want %v", what, got, expected))
 	}
 }

@@ -1,5 +1,5 @@
-// Calls services through `xds:///NAME`, without a proxy. Reads lines with a target and how often to
-// call it, and writes what came back: the names of the servers, or of statuses.
+// A proxyless gRPC client that calls services through `xds:///NAME`. Each input line has a target
+// and a call count. Each output line has the server name or the error status of each call.
 package main
 
 import (
@@ -17,12 +17,12 @@ import (
 	_ "google.golang.org/grpc/xds"
 )
 
-// plain has messages that are bytes as they are.
-type plain struct{}
+// rawCodec is a codec that passes bytes through unchanged.
+type rawCodec struct{}
 
-func (plain) Name() string                       { return "proto" }
-func (plain) Marshal(message any) ([]byte, error) { return *message.(*[]byte), nil }
-func (plain) Unmarshal(data []byte, message any) error {
+func (rawCodec) Name() string                        { return "proto" }
+func (rawCodec) Marshal(message any) ([]byte, error) { return *message.(*[]byte), nil }
+func (rawCodec) Unmarshal(data []byte, message any) error {
 	*message.(*[]byte) = data
 	return nil
 }
@@ -57,13 +57,13 @@ func main() {
 }
 
 func buy(channel *grpc.ClientConn) string {
-	ends, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	var request, answer []byte
-	err := channel.Invoke(ends, "/tests.Shop/Buy", &request, &answer, grpc.ForceCodec(plain{}))
+	var request, response []byte
+	err := channel.Invoke(ctx, "/tests.Shop/Buy", &request, &response, grpc.ForceCodec(rawCodec{}))
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return status.Code(err).String()
 	}
-	return string(answer)
+	return string(response)
 }

@@ -1,33 +1,33 @@
-//! Uses the crate `etcd-client` as a program would: every family of calls, checked.
+//! Exercises each API group of the crate `etcd-client`.
 //!
-//! Argument: the endpoints, with commas. It says "kill the leader" when it wants that, and reads a
-//! line once it has happened.
+//! Argument: comma-separated endpoints. Prints "kill the leader", then waits for a line on
+//! stdin that confirms the kill.
 
 use etcd_client::*;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 use tokio::time::timeout;
 
-type Done = std::result::Result<(), Box<dyn std::error::Error>>;
+type TestResult = std::result::Result<(), Box<dyn std::error::Error>>;
 
 #[tokio::main]
-async fn main() -> Done {
-    let given = std::env::args().nth(1).expect("endpoints");
-    let endpoints: Vec<&str> = given.split(',').collect();
+async fn main() -> TestResult {
+    let argument = std::env::args().nth(1).expect("endpoints");
+    let endpoints: Vec<&str> = argument.split(',').collect();
     let mut client = Client::connect(&endpoints, None).await?;
     timeout(Duration::from_secs(100), async {
         keys(&mut client).await?;
         leases(&mut client).await?;
         locks(&mut client).await?;
         elections(&mut client).await?;
-        lost_leader(&mut client).await
+        leader_failover(&mut client).await
     })
     .await??;
     println!("rust: all passed");
     Ok(())
 }
 
-async fn keys(client: &mut Client) -> Done {
+async fn keys(client: &mut Client) -> TestResult {
     client.put("greeting", "hello", None).await?;
     let again = client.put("greeting", "again", Some(PutOptions::new().with_prev_key())).await?;
     assert_eq!(again.prev_key().unwrap().value_str()?, "hello");
@@ -53,18 +53,18 @@ async fn keys(client: &mut Client) -> Done {
     Ok(())
 }
 
-async fn leases(client: &mut Client) -> Done {
+async fn leases(client: &mut Client) -> TestResult {
     let lease = client.lease_grant(60, None).await?.id();
     client.put("leased", "x", Some(PutOptions::new().with_lease(lease))).await?;
-    let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
+    let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
-    assert_eq!(answers.message().await?.unwrap().ttl(), 60);
+    assert_eq!(responses.message().await?.unwrap().ttl(), 60);
     client.lease_revoke(lease).await?;
     assert_eq!(client.get("leased", None).await?.count(), 0);
     Ok(())
 }
 
-async fn locks(client: &mut Client) -> Done {
+async fn locks(client: &mut Client) -> TestResult {
     let held = client.lock("lock", None).await?;
     let mut second = client.clone();
     let waiting = tokio::spawn(async move { second.lock("lock", None).await });
@@ -75,7 +75,7 @@ async fn locks(client: &mut Client) -> Done {
     Ok(())
 }
 
-async fn elections(client: &mut Client) -> Done {
+async fn elections(client: &mut Client) -> TestResult {
     let lease = client.lease_grant(60, None).await?.id();
     let won = client.campaign("vote", "first", lease).await?;
     let leader = won.leader().unwrap();
@@ -90,8 +90,8 @@ async fn elections(client: &mut Client) -> Done {
     Ok(())
 }
 
-/// Writes on, watches and keeps a lease while the leader is killed.
-async fn lost_leader(client: &mut Client) -> Done {
+/// Writes, watches and holds a lease during a leader failover.
+async fn leader_failover(client: &mut Client) -> TestResult {
     let lease = client.lease_grant(30, None).await?.id();
     client.put("kept", "x", Some(PutOptions::new().with_lease(lease))).await?;
     let first = client.put("count/", "", None).await?.header().unwrap().revision() + 1;
@@ -101,7 +101,7 @@ async fn lost_leader(client: &mut Client) -> Done {
     let killed = tokio::spawn(async { BufReader::new(stdin()).lines().next_line().await });
     let (mut number, mut after) = (0, 0);
     while after < 200 {
-        // The same key and value may be put twice: it tries until it is done.
+        // Retry until the put succeeds. Writing the same key and value twice is harmless.
         let key = format!("count/{number}");
         let put = timeout(Duration::from_secs(3), client.put(key, "x", None));
         if let Ok(Ok(_)) = put.await {
@@ -115,7 +115,7 @@ async fn lost_leader(client: &mut Client) -> Done {
     Ok(())
 }
 
-/// How many numbers it has seen, each after the one before; asks again when its member is gone.
+/// Returns how many consecutive numbers the watch delivered. Reopens the watch if its member fails.
 async fn watch(mut client: Client, mut revision: i64) -> usize {
     let mut next = 0;
     loop {
@@ -124,8 +124,8 @@ async fn watch(mut client: Client, mut revision: i64) -> usize {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        while let Ok(Some(answer)) = stream.message().await {
-            for event in answer.events() {
+        while let Ok(Some(response)) = stream.message().await {
+            for event in response.events() {
                 let pair = event.kv().unwrap();
                 revision = pair.mod_revision() + 1;
                 let name = &pair.key_str().unwrap()["count/".len()..];
@@ -133,7 +133,7 @@ async fn watch(mut client: Client, mut revision: i64) -> usize {
                     return next;
                 }
                 let number: usize = name.parse().unwrap();
-                assert!(number <= next, "the watch left out {next}: it went on with {number}");
+                assert!(number <= next, "the watch skipped {next}: it continued with {number}");
                 next = next.max(number + 1);
             }
         }

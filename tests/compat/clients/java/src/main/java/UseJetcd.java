@@ -26,14 +26,14 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeoutException;
 
 /**
- * Uses jetcd as a program would: every family of calls, checked.
+ * Exercises each API group of jetcd.
  *
- * Argument: the endpoints, with commas. It says "kill the leader" when it wants that, and reads a
- * line once it has happened.
+ * Argument: comma-separated endpoints. Prints "kill the leader", then waits for a line on
+ * stdin that confirms the kill.
  */
 public class UseJetcd {
-  public static void main(String[] words) throws Exception {
-    String[] endpoints = words[0].split(",");
+  public static void main(String[] args) throws Exception {
+    String[] endpoints = args[0].split(",");
     for (int i = 0; i < endpoints.length; i++) {
       endpoints[i] = "http://" + endpoints[i];
     }
@@ -42,7 +42,7 @@ public class UseJetcd {
       leases(client);
       locks(client);
       elections(client);
-      lostLeader(client);
+      leaderFailover(client);
     }
     System.out.println("java: all passed");
     System.exit(0);
@@ -56,9 +56,9 @@ public class UseJetcd {
     return call.get(20, SECONDS);
   }
 
-  static void want(String what, Object got, Object wanted) {
-    if (!got.equals(wanted)) {
-      throw new AssertionError(what + ": " + got + ", not " + wanted);
+  static void want(String what, Object got, Object expected) {
+    if (!got.equals(expected)) {
+      throw new AssertionError(what + ": got " + got + ", want " + expected);
     }
   }
 
@@ -66,25 +66,25 @@ public class UseJetcd {
     done(kv.put(bytes("greeting"), bytes("hello")));
     PutOption previous = PutOption.builder().withPrevKV().build();
     var again = done(kv.put(bytes("greeting"), bytes("again"), previous));
-    want("the value before", again.getPrevKv().getValue().toString(), "hello");
+    want("previous value", again.getPrevKv().getValue().toString(), "hello");
     for (int number = 0; number < 10; number++) {
       done(kv.put(bytes("many/" + number), bytes("x")));
     }
     GetOption some = GetOption.builder().isPrefix(true).withLimit(3)
         .withSortField(GetOption.SortTarget.KEY).withSortOrder(GetOption.SortOrder.DESCEND).build();
     var found = done(kv.get(bytes("many/"), some));
-    want("the count", found.getCount(), 10L);
-    want("the last key", found.getKvs().get(0).getKey().toString(), "many/9");
+    want("count", found.getCount(), 10L);
+    want("last key", found.getKvs().get(0).getKey().toString(), "many/9");
 
     var txn = done(kv.txn()
         .If(new Cmp(bytes("greeting"), Cmp.Op.EQUAL, CmpTarget.value(bytes("again"))))
         .Then(Op.put(bytes("won"), bytes("yes"), PutOption.DEFAULT))
         .Else(Op.put(bytes("won"), bytes("no"), PutOption.DEFAULT))
         .commit());
-    want("the branch", txn.isSucceeded(), true);
-    want("its put", done(kv.get(bytes("won"))).getKvs().get(0).getValue().toString(), "yes");
+    want("transaction succeeded", txn.isSucceeded(), true);
+    want("value written in the transaction", done(kv.get(bytes("won"))).getKvs().get(0).getValue().toString(), "yes");
     DeleteOption all = DeleteOption.builder().isPrefix(true).build();
-    want("how many are deleted", done(kv.delete(bytes("many/"), all)).getDeleted(), 10L);
+    want("deleted keys", done(kv.delete(bytes("many/"), all)).getDeleted(), 10L);
   }
 
   static long lease(Client client) throws Exception {
@@ -95,9 +95,9 @@ public class UseJetcd {
     long id = lease(client);
     PutOption leased = PutOption.builder().withLeaseId(id).build();
     done(client.getKVClient().put(bytes("leased"), bytes("x"), leased));
-    want("its time", done(client.getLeaseClient().keepAliveOnce(id)).getTTL(), 30L);
+    want("renewed TTL", done(client.getLeaseClient().keepAliveOnce(id)).getTTL(), 30L);
     done(client.getLeaseClient().revoke(id));
-    want("its key", done(client.getKVClient().get(bytes("leased"))).getCount(), 0L);
+    want("attached keys after revocation", done(client.getKVClient().get(bytes("leased"))).getCount(), 0L);
   }
 
   static void locks(Client client) throws Exception {
@@ -106,7 +106,7 @@ public class UseJetcd {
     ByteSequence held = done(client.getLockClient().lock(bytes("lock"), one)).getKey();
     var waiting = client.getLockClient().lock(bytes("lock"), other);
     Thread.sleep(100);
-    want("a lock that is held", waiting.isDone(), false);
+    want("acquired a held lock", waiting.isDone(), false);
     done(client.getLockClient().unlock(held));
     done(client.getLockClient().unlock(done(waiting).getKey()));
   }
@@ -115,8 +115,8 @@ public class UseJetcd {
     Election election = client.getElectionClient();
     BlockingQueue<String> seen = new LinkedBlockingQueue<>();
     election.observe(bytes("vote"), new Election.Listener() {
-      public void onNext(io.etcd.jetcd.election.LeaderResponse answer) {
-        seen.add(answer.getKv().getValue().toString());
+      public void onNext(io.etcd.jetcd.election.LeaderResponse response) {
+        seen.add(response.getKv().getValue().toString());
       }
 
       public void onError(Throwable error) {
@@ -126,24 +126,24 @@ public class UseJetcd {
       public void onCompleted() {}
     });
     CampaignResponse won = done(election.campaign(bytes("vote"), lease(client), bytes("first")));
-    want("who leads", seen.poll(20, SECONDS), "first");
+    want("leader", seen.poll(20, SECONDS), "first");
     done(election.proclaim(won.getLeader(), bytes("still first")));
-    want("what it says", seen.poll(20, SECONDS), "still first");
+    want("proclaimed value", seen.poll(20, SECONDS), "still first");
     done(election.resign(won.getLeader()));
   }
 
-  /** Writes on, watches and keeps a lease while the leader is killed. */
-  static void lostLeader(Client client) throws Exception {
+  /** Writes, watches and holds a lease during a leader failover. */
+  static void leaderFailover(Client client) throws Exception {
     KV kv = client.getKVClient();
     long id = lease(client);
-    CloseableClient keeping =
+    CloseableClient renewal =
         client.getLeaseClient().keepAlive(id, Observers.<LeaseKeepAliveResponse>observer(x -> {}));
     done(kv.put(bytes("kept"), bytes("x"), PutOption.builder().withLeaseId(id).build()));
     long first = done(kv.put(bytes("count/"), bytes(""))).getHeader().getRevision() + 1;
     BlockingQueue<String> seen = new LinkedBlockingQueue<>();
     WatchOption from = WatchOption.builder().isPrefix(true).withRevision(first).build();
-    Watch.Watcher watcher = client.getWatchClient().watch(bytes("count/"), from, answer -> {
-      for (WatchEvent event : answer.getEvents()) {
+    Watch.Watcher watcher = client.getWatchClient().watch(bytes("count/"), from, response -> {
+      for (WatchEvent event : response.getEvents()) {
         seen.add(event.getKeyValue().getKey().toString().substring("count/".length()));
       }
     });
@@ -162,17 +162,17 @@ public class UseJetcd {
     }
     for (int next = 0; next < written;) {
       String key = seen.poll(20, SECONDS);
-      want("the watch goes on at " + next, key != null, true);
+      want("watch event " + next, key != null, true);
       int number = Integer.parseInt(key);
-      want(number + " comes after " + next, number <= next, true);
+      want(number + " is at most " + next, number <= next, true);
       next = Math.max(next, number + 1);
     }
-    want("the leased key", done(kv.get(bytes("kept"))).getCount(), 1L);
+    want("leased keys", done(kv.get(bytes("kept"))).getCount(), 1L);
     watcher.close();
-    keeping.close();
+    renewal.close();
   }
 
-  /** Tries until it is done, as the same key and value may be put twice. */
+  /** Retries a put. Writing the same key and value twice is harmless. */
   static void put(KV kv, String key) throws Exception {
     for (int tries = 0; tries < 200; tries++) {
       try {

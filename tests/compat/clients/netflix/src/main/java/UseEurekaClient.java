@@ -13,18 +13,18 @@ import java.util.Map;
 import java.util.concurrent.Callable;
 
 /**
- * Uses Netflix's own client as a program would: it registers, finds itself, and comes back after
- * somebody has removed it.
+ * Exercises Netflix's Eureka client: it registers, discovers itself, and registers again after its
+ * instance is deleted.
  *
- * Argument: the members' URLs, with commas. It says "kill the leader" when it wants that, and reads
- * a line once it has happened.
+ * Argument: comma-separated member URLs. Prints "kill the leader", then waits for a line on
+ * stdin that confirms the kill.
  */
 public class UseEurekaClient {
   static final HttpClient HTTP = HttpClient.newHttpClient();
 
-  public static void main(String[] words) throws Exception {
+  public static void main(String[] args) throws Exception {
     Map.of(
-            "serviceUrl.default", words[0],
+            "serviceUrl.default", args[0],
             "region", "default",
             "name", "netflix",
             "vipAddress", "netflix",
@@ -48,36 +48,36 @@ public class UseEurekaClient {
         new ApplicationInfoManager(here, new EurekaConfigBasedInstanceInfoProvider(here).get());
     var client = new DiscoveryClient(manager, new DefaultEurekaClientConfig());
     manager.setInstanceStatus(InstanceStatus.UP);
-    Callable<Boolean> finds = () -> client.getInstancesByVipAddress("netflix", false).size() == 1;
-    until("it finds itself", finds);
+    Callable<Boolean> discovered = () -> client.getInstancesByVipAddress("netflix", false).size() == 1;
+    until("the client discovers itself", discovered);
 
     System.out.println("kill the leader");
     System.in.read();
-    String one = words[0].split(",")[1] + "apps/NETFLIX/127.0.0.1";
-    want("it is removed", ask("DELETE", one) == 200);
-    until("it registers again", () -> ask("GET", one) == 200);
-    until("it still finds itself", finds);
+    String one = args[0].split(",")[1] + "apps/NETFLIX/127.0.0.1";
+    want("the instance is deleted", send("DELETE", one) == 200);
+    until("the client registers again", () -> send("GET", one) == 200);
+    until("the client discovers itself again", discovered);
     client.shutdown();
-    want("it has left", ask("GET", one) == 404);
+    want("the instance is deregistered", send("GET", one) == 404);
     System.out.println("netflix: all passed");
     System.exit(0);
   }
 
-  static int ask(String method, String url) throws Exception {
+  static int send(String method, String url) throws Exception {
     var request = HttpRequest.newBuilder(URI.create(url)).method(method, HttpRequest.BodyPublishers.noBody());
     return HTTP.send(request.build(), BodyHandlers.discarding()).statusCode();
   }
 
-  static void want(String what, boolean holds) {
-    if (!holds) {
+  static void want(String what, boolean condition) {
+    if (!condition) {
       System.out.println("failed: " + what);
       System.exit(1);
     }
   }
 
-  static void until(String what, Callable<Boolean> holds) throws Exception {
+  static void until(String what, Callable<Boolean> condition) throws Exception {
     long deadline = System.nanoTime() + 120_000_000_000L;
-    while (!holds.call()) {
+    while (!condition.call()) {
       want(what, System.nanoTime() < deadline);
       Thread.sleep(50);
     }

@@ -18,11 +18,11 @@ import java.util.Scanner;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Calls services through `xds:///NAME`, without a proxy. Reads lines with a target and how often to
- * call it, and writes what came back: the names of the servers, or of statuses.
+ * A proxyless gRPC client that calls services through `xds:///NAME`. Each input line has a target
+ * and a call count. Each output line has the server name or the error status of each call.
  */
 public final class UseXds {
-  /** Messages that are text as it is. */
+  /** A marshaller that passes text through unchanged. */
   private static final MethodDescriptor.Marshaller<String> PLAIN =
       new MethodDescriptor.Marshaller<>() {
         @Override
@@ -46,7 +46,7 @@ public final class UseXds {
           .setFullMethodName("tests.Shop/Buy")
           .build();
 
-  public static void main(String[] words) {
+  public static void main(String[] args) {
     Map<String, Channel> channels = new HashMap<>();
     Scanner lines = new Scanner(System.in);
     while (lines.hasNext()) {

@@ -10,20 +10,20 @@ import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestTemplate;
 
-/** A service that says its name, and asks others, found by their names, for theirs. */
+/** A service that returns its own name, or the name of another service that it discovers. */
 @SpringBootApplication
 @RestController
 public class Shop {
   @Value("${spring.application.name}")
   private String name;
 
-  public static void main(String[] words) {
-    SpringApplication.run(Shop.class, words);
+  public static void main(String[] args) {
+    SpringApplication.run(Shop.class, args);
   }
 
   @Bean
   @LoadBalanced
-  public RestTemplate others() {
+  public RestTemplate restTemplate() {
     return new RestTemplate();
   }
 
@@ -33,7 +33,7 @@ public class Shop {
   }
 
   @GetMapping("/ask/{service}")
-  public String ask(@PathVariable("service") String service) {
-    return others().getForObject("http://" + service + "/name", String.class);
+  public String nameOf(@PathVariable("service") String service) {
+    return restTemplate().getForObject("http://" + service + "/name", String.class);
   }
 }
