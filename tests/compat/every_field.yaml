@@ -10,7 +10,7 @@ spec:
   http:
   - name: matched
     match:
-    - name: texts
+    - name: strings
       uri: {exact: /a}
       ignoreUriCase: true
       headers: {x-a: {exact: a}, x-b: {prefix: b}, x-c: {regex: "c+"}, x-d: {}, ":path": {prefix: /}}
@@ -22,7 +22,7 @@ spec:
       port: 8080
       sourceLabels: {app: order}
       sourceNamespace: shop
-      statPrefix: texts
+      statPrefix: strings
     - name: prefixes
       uri: {prefix: /b}
       method: {prefix: P}
@@ -56,7 +56,7 @@ spec:
       abort: {httpStatus: 418, percentage: {value: 12.5}}
     mirrors:
     - {destination: {host: requests, subset: v2, port: {number: 8080}}, percentage: {value: 5}}
-    - {destination: {host: strangers}}
+    - {destination: {host: external}}
     corsPolicy:
       allowOrigins: [{exact: "https://a.b"}, {prefix: "https://a"}, {regex: "https://.*"}]
       allowMethods: [GET, "*"]
@@ -147,9 +147,9 @@ spec:
 ---
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
-metadata: {name: strangers}
+metadata: {name: external}
 spec:
-  host: strangers
+  host: external
   workloadSelector: {matchLabels: {app: order}}
   trafficPolicy:
     loadBalancer:
@@ -187,9 +187,9 @@ spec:
 ---
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
-metadata: {name: told}
+metadata: {name: static}
 spec:
-  host: told.example.com
+  host: static.example.com
   trafficPolicy:
     connectionPool: {http: {useClientProtocol: true}}
     loadBalancer:
@@ -208,14 +208,14 @@ spec:
 ---
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
-metadata: {name: told}
+metadata: {name: static}
 spec:
-  hosts: [told.example.com]
+  hosts: [static.example.com]
   addresses: [10.1.1.1]
   exportTo: ["*"]
   location: MESH_INTERNAL
   resolution: STATIC
-  subjectAltNames: [told.example.com]
+  subjectAltNames: [static.example.com]
   ports:
   - {number: 8080, name: http, protocol: HTTP, targetPort: 80}
   - {number: 9090, name: grpc, protocol: GRPC}
@@ -225,7 +225,7 @@ spec:
     labels: {version: v1}
     locality: eu/a/b
     weight: 2
-    serviceAccount: told
+    serviceAccount: static
   - {address: "10.0.0.2"}
 ---
 apiVersion: networking.istio.io/v1
@@ -410,7 +410,7 @@ spec:
 ---
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
-metadata: {name: nobody}
+metadata: {name: deny-all}
 spec: {}
 ---
 apiVersion: security.istio.io/v1
@@ -600,8 +600,8 @@ spec:
 ---
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
-metadata: {name: asks-nobody}
+metadata: {name: undefined-provider}
 spec:
   action: CUSTOM
-  provider: {name: nobody}
+  provider: {name: undefined}
   rules: [{to: [{operation: {paths: [/c]}}]}]

@@ -23,7 +23,7 @@ PAYMENT = """
 import os, socketserver, sys, threading
 
 class Talk(socketserver.StreamRequestHandler):
-    "Answers requests, and sends back what it gets once there was an upgrade, or without HTTP."
+    "Serves HTTP. Echoes data after an upgrade, or on a port without HTTP."
     def handle(self):
         while self.server.speaks_http:
             lines = []
@@ -65,7 +65,7 @@ spec:
 ---
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
-metadata: {name: no-strangers}
+metadata: {name: strict-mtls}
 spec: {selector: {matchLabels: {app: payment}}, mtls: {mode: STRICT}}
 """
 UPGRADE = (

@@ -23,7 +23,7 @@ PROGRAM = """
 import http.server, signal, sys, threading, time
 server = http.server.ThreadingHTTPServer(("", 8000), http.server.SimpleHTTPRequestHandler)
 def end(*_):
-    time.sleep(1)  # it finishes what it has
+    time.sleep(1)  # drain in-flight requests
     sys.exit(3)
 signal.signal(signal.SIGUSR1, end)
 server.serve_forever()
@@ -128,4 +128,4 @@ def test_unmodified_images_call_each_other_by_name(sidecars: None) -> None:
     kinds = docker("inspect", "--format={{range .Mounts}}{{.Type}} {{end}}", *containers)
     assert "volume" not in kinds, "the containers must not leave volumes behind"
     log = docker(*SIDECARS, "logs", "shop-sidecar")
-    assert "default/shop is spiffe://cluster.local/ns/default/sa/shop" in log
+    assert "default/shop as spiffe://cluster.local/ns/default/sa/shop" in log

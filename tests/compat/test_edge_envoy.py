@@ -51,11 +51,11 @@ def test_gateway_hostname_routes_to_service(tmp_path: Path) -> None:
         forged = {"host": f"payment.lb.{ZONE}", "x-api-key": "good", "x_api_client": "mallory"}
         found = ask(("127.0.0.1", gateway.port), headers=forged)
         assert "x_api_client" not in found.told["headers"]
-        unknown = gateway.ask("nobody")
+        unknown = gateway.ask("unknown")
         assert unknown.status == 404
         assert (
             json.loads(unknown.text)["message"]
-            == f"this gateway has no route for host nobody.lb.{ZONE}"
+            == f"this gateway has no route for host unknown.lb.{ZONE}"
         )
     finally:
         gateway.stop()

@@ -30,7 +30,7 @@ from tests.support.servers import free_ports
 pytestmark = pytest.mark.compat
 
 HOSTS = (
-    *("requests", "strangers", "secretive", "careless", "told.example.com", "chosen.example.com"),
+    *("requests", "external", "secretive", "careless", "static.example.com", "chosen.example.com"),
     *("named.example.com", "file.example.com", "streams.example.com", "kubernetes", "payment"),
     "machines.example.com",
 )

@@ -443,7 +443,7 @@ def test_udp_routing(world: Front) -> None:
                 server.sendto(question + b" is it", sender)
                 return client.recv(100) == b"who is it"
 
-            until(is_answered, "an answer")
+            until(is_answered, "a response")
 
 
 def test_listener_selection_by_port_and_sni(world: Front) -> None:

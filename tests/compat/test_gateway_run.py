@@ -42,7 +42,7 @@ state = pathlib.Path(sys.argv[2])
 
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = 65_536  # the answer goes out as one: half of one cannot be taken back
+    wbufsize = 65_536  # write the response in one piece: a partial one cannot be retried
     def do_GET(self):
         is_check = self.path == "/health"
         time.sleep(0 if is_check else 0.01)
@@ -84,7 +84,7 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
         try:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
             until(
-                lambda: f"takes calls at http://127.0.0.1:{plain}/" in agent.log(),
+                lambda: f"is listening on http://127.0.0.1:{plain}/" in agent.log(),
                 "the address is logged",
             )
             at, named = ("127.0.0.1", plain), {"host": HOST}
@@ -102,7 +102,7 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
                 check=False,
             )
             assert issued.cert.read_bytes().split(b"\n")[1] in shown.stdout, shown.stderr
-            until(lambda: "for default/redis at port 20" in agent.log(), "a port for redis")
+            until(lambda: "default/redis on gateway port 20" in agent.log(), "a port for redis")
             assert agent.stop() == 0
             assert " error " not in agent.log()
             lines = [json.loads(line) for line in agent.output().splitlines()]

@@ -223,17 +223,20 @@ def test_server_authenticates_and_authorizes_clients(tmp_path: Path) -> None:
     for name in ("guarded", "order", "cart"):
         issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{name}"])
         programs[name] = Caller(discovery.port, f"shop/{name}/1", issued, authority.file)
-    programs["stranger"] = Caller(discovery.port, "shop/order/2")
+    programs["plaintext"] = Caller(discovery.port, "shop/order/2")
     try:
         programs["guarded"].serve(port)
         until(lambda: programs["order"].call("guarded") == ["guarded"], "the server listens")
         assert programs["order"].call("guarded", method="/tests.Shop/Sell") == ["PERMISSION_DENIED"]
         assert programs["cart"].call("guarded") == ["PERMISSION_DENIED"]
-        assert programs["stranger"].call("guarded") == ["UNAVAILABLE"]
+        assert programs["plaintext"].call("guarded") == ["UNAVAILABLE"]
         closed = read(GUARDS.replace("[order]", "[cart]"), "documents", Scope("shop"))
         discovery.publish(Translation(Policies(closed.documents), services(guarded)))
         # The client's connection is still open.
-        until(lambda: programs["order"].call("guarded") == ["PERMISSION_DENIED"], "it counts")
+        until(
+            lambda: programs["order"].call("guarded") == ["PERMISSION_DENIED"],
+            "the policy is applied",
+        )
         assert programs["cart"].call("guarded") == ["guarded"]
         assert discovery.refused == []
     finally:

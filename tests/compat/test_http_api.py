@@ -19,7 +19,7 @@ SETTINGS = """
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", 401, 403, 404, 409, 410, 412, 413, 429, "5xx"]
 
-# What fits together no schema says: an address and its ports, a moment and a time.
+# A schema cannot express constraints between fields, such as an address and its ports.
 [[operations]]
 include-operation-id = ["register", "history"]
 checks.positive_data_acceptance.enabled = false

@@ -178,7 +178,9 @@ def test_other_ports_of_the_host_stay_reachable(host: Host) -> None:
 def test_an_address_that_the_host_gets_later_is_blocked(host: Host) -> None:
     subprocess.check_call([*inside(host.pid), "ip", "address", "add", "10.80.0.1", "dev", "eth0"])
     expected = {("10.80.0.1", APPLICATION): REFUSED, ("10.80.0.1", DATABASE): "204"}
-    until(lambda: outcomes(application(host.guest), *expected) == expected, "it is blocked")
+    until(
+        lambda: outcomes(application(host.guest), *expected) == expected, "the address is blocked"
+    )
 
 
 @pytest.mark.nightly

@@ -276,7 +276,7 @@ users: [{{name: u, user: {{token: secret}}}}]
         service = api.ask("GET", f"{services}/payment")[1]
         assert service["spec"]["clusterIP"]
         client.registry.drain("payment", "p", namespace="both")
-        until(lambda: not _ready(api, slices), "it drains", timeout_s=60)
+        until(lambda: not _ready(api, slices), "the endpoint is drained", timeout_s=60)
         assert api.ask("DELETE", f"{slices}/cart-1")[0] == 200
         until(lambda: registered() == [], "the pod is deregistered", timeout_s=60)
         client.registry.deregister("payment", "p", namespace="both")

@@ -50,7 +50,7 @@ def test_etcdctl(members: tuple[Cluster, list[int]], tmp_path: Path) -> None:
         started([*etcdctl, "watch", "losing"], watching, ETCDCTL_API="3"),
         started([*etcdctl, "lock", "losing-lock"], locking, ETCDCTL_API="3") as lock,
     ):
-        until(lambda: puts("0") and "\n0\n" in watching.read_text(), "it watches")
+        until(lambda: puts("0") and "\n0\n" in watching.read_text(), "the watch is established")
         until(locking.read_text, "etcdctl holds the lock")
         for number, server in enumerate(cluster.servers, 1):
             server.kill()

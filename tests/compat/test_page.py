@@ -281,15 +281,15 @@ LATE = """(async () => {
   const line = (service) => ({ namespace: "default", service, health: "well", instances: 1,
     routable: 1, counts: { UP: 1 }, versions: {}, zones: {}, tags: [], guard: null });
   const pause = () => new Promise((done) => setTimeout(done, 20));
-  const asked = [];
+  const requests = [];
   const { fetch } = window;
-  window.fetch = () => new Promise((answer) =>
-    asked.push((told) => answer(new Response(JSON.stringify(told)))));
+  window.fetch = () => new Promise((resolve) =>
+    requests.push((body) => resolve(new Response(JSON.stringify(body)))));
   const view = services({ draw() {}, follow() {} });
-  asked[0]({ revision: 1, total: 2, services: [line("a")], next: "a" });
-  while (asked.length < 2) await pause();
+  requests[0]({ revision: 1, total: 2, services: [line("a")], next: "a" });
+  while (requests.length < 2) await pause();
   view.onEvent("services", { services: [line("late")], gone: [] });
-  asked[1]({ revision: 1, total: 2, services: [line("b")], next: "" });
+  requests[1]({ revision: 1, total: 2, services: [line("b")], next: "" });
   await pause();
   window.fetch = fetch;
   return JSON.stringify(view.draw()).includes('"late"');
@@ -299,12 +299,12 @@ LATE = """(async () => {
 LEFT = """(async () => {
   const { KeyPanel } = await import(new URL("ui/-/views/key.js", document.baseURI));
   const { fetch } = window;
-  const followed = [], asked = [];
-  window.fetch = () => new Promise((answer) => asked.push(answer));
+  const followed = [], requests = [];
+  window.fetch = () => new Promise((resolve) => requests.push(resolve));
   const panel = new KeyPanel({ draw() {}, follow: (topics) => followed.push(topics) });
   panel.show("config/a");
   panel.show("");
-  for (const answer of asked) answer(new Response("{}", { status: 404 }));
+  for (const resolve of requests) resolve(new Response("{}", { status: 404 }));
   await new Promise((done) => setTimeout(done, 20));
   window.fetch = fetch;
   return JSON.stringify(followed);
@@ -315,21 +315,21 @@ LEFT = """(async () => {
 PACED = """(async () => {
   const { service } = await import(new URL("ui/-/views/service.js", document.baseURI));
   const pause = (ms) => new Promise((done) => setTimeout(done, ms));
-  const told = { revision: 1, instances: [], events: [], more: false, kept_since: "", next: "" };
+  const body = { revision: 1, instances: [], events: [], more: false, kept_since: "", next: "" };
   const { fetch } = window;
-  let asked = 0;
+  let requests = 0;
   window.fetch = async (url) => {
-    if (!String(url).includes("/history")) asked += 1;
+    if (!String(url).includes("/history")) requests += 1;
     await pause(50);
-    return new Response(JSON.stringify(told));
+    return new Response(JSON.stringify(body));
   };
   const view = service({ draw() {}, follow() {} }, ["services", "busy"]);
-  for (const ends = performance.now() + 1000; performance.now() < ends; await pause(10)) {
+  for (const deadline = performance.now() + 1000; performance.now() < deadline; await pause(10)) {
     view.onEvent("services");
   }
   view.close();
   window.fetch = fetch;
-  return asked;
+  return requests;
 })()"""
 
 

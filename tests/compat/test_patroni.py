@@ -182,7 +182,7 @@ def check_failover(cluster: Cluster, store: Store) -> None:
         assert second.roles() == both
 
         first.kill()
-        until(lambda: second.roles().get("two") == ("leader", "running"), "two leads", 60)
+        until(lambda: second.roles().get("two") == ("leader", "running"), "two is promoted", 60)
         until(lambda: second.sql("INSERT INTO orders VALUES (3) RETURNING number") == "3")
         assert second.sql(count) == "3"
         first.start()
@@ -217,7 +217,7 @@ def consul(directory: Path) -> Iterator[World]:
 
 @contextmanager
 def secured(directory: Path) -> Iterator[World]:
-    """Requires a client certificate and a user who can only access Patroni's keys."""
+    """Requires a client certificate and a user restricted to Patroni's keys."""
     ca = Authority(directory / "ca")
     server, own = ca.issue("server"), ca.issue()
     cluster = make_cluster(directory, size=3)

@@ -174,7 +174,7 @@ class Load:
 
     def await_more(self, count: int = 50) -> None:
         enough = self.answers.total() + count
-        until(lambda: self.answers.total() >= enough, "more answers")
+        until(lambda: self.answers.total() >= enough, "more responses")
 
 
 def test_service_to_service_request(world: World) -> None:
@@ -338,7 +338,7 @@ def test_application_that_is_reachable_without_its_sidecar(world: World) -> None
 
 @pytest.mark.nightly
 def test_certificate_issued_after_startup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A user who can only register one instance is granted the whole service while it runs.
+    """A user restricted to one instance is granted the whole service while it runs.
 
     `order` has its own Envoy, and `cart` uses a shared one.
     """

@@ -97,17 +97,17 @@ def kill_each(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "kill"),
+    ("settings", "kill"),
     [(in_consul, kill_the_leader), (in_eureka, kill_each)],
     ids=("consul", "eureka"),
 )
-def test_spring_boot(told, kill, tmp_path: Path) -> None:
+def test_spring_boot(settings, kill, tmp_path: Path) -> None:
     with (
         registries(tmp_path) as members,
         Client(members.cluster.endpoints) as client,
         members.in_front(members.consul, tmp_path) as address,
-        application("orders", told(members, address), tmp_path) as orders,
-        application("payment", told(members, address), tmp_path) as payment,
+        application("orders", settings(members, address), tmp_path) as orders,
+        application("payment", settings(members, address), tmp_path) as payment,
     ):
         until(
             lambda: orders.ask("/ask/payment") == "payment",

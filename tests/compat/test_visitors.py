@@ -21,7 +21,7 @@ kind: VirtualService
 metadata:
   name: order
   annotations:
-    kvstore/open: prices, news
+    kvstore/open: prices, blog
     kvstore/limit-by-address: 3/hour
     kvstore/limit: 5/hour
 spec:
@@ -30,8 +30,8 @@ spec:
   - name: prices
     match: [{uri: {prefix: /prices}}, {uri: {prefix: /costs}}]
     route: [{destination: {host: order}}]
-  - name: news
-    match: [{uri: {prefix: /news}}]
+  - name: blog
+    match: [{uri: {prefix: /blog}}]
     route: [{destination: {host: order}}]
   - route: [{destination: {host: order}}]
 """
@@ -59,7 +59,7 @@ spec:
 
 def test_each_httproute_has_its_own_limit(tmp_path: Path) -> None:
     program = Program("order")
-    teams = (("news", "2"), ("costs", "3"), ("prices", "3"))
+    teams = (("blog", "2"), ("costs", "3"), ("prices", "3"))
     text = SHOP + "".join(TEAM.replace("NAME", name).replace("MOST", most) for name, most in teams)
     gateway = Gateway(tmp_path, {"order": program.server_port}, text)
     try:
@@ -89,11 +89,11 @@ def test_anonymous_clients_are_rate_limited(tmp_path: Path) -> None:
         assert gateway.discovery.refused == []
         # All open routes of a resource share one limit, whichever match selects them.
         grpc = {"content-type": "application/grpc"}
-        assert [status(path) for path in ("/prices", "/costs", "/news")] == [200] * 3
+        assert [status(path) for path in ("/prices", "/costs", "/blog")] == [200] * 3
         assert status("/prices") == 429
         refused = gateway.ask("order", "/costs")
         assert json.loads(refused.text)["error"] == "too_often"
-        assert status("/news", **grpc) == 200  # gRPC reports its status in a trailer
+        assert status("/blog", **grpc) == 200  # gRPC reports its status in a trailer
         assert [status("/prices", "127.0.0.2") for _ in range(3)] == [200, 200, 429]
         # Clients with an API key are limited by their plan instead.
         for host in ("order", "payment"):

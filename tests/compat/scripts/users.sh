@@ -9,7 +9,7 @@ t user add ann --no-password
 t user add cy --new-user-password pw
 t user list
 t user get al
-t user get nobody
+t user get missing
 t role add r
 t role add r
 t role add
@@ -41,7 +41,7 @@ t role revoke-permission r a c -w json
 t role grant-permission r readwrite a c
 t user grant-role al
 t user grant-role al none
-t user grant-role nobody r
+t user grant-role missing r
 t user grant-role al r
 t user grant-role bo r -w json
 t user get al
@@ -56,7 +56,7 @@ t role add gone
 t role delete gone
 t role delete gone
 ti 'new\n' user passwd cy --interactive=false
-ti 'new\n' user passwd nobody --interactive=false
+ti 'new\n' user passwd missing --interactive=false
 t auth enable x
 t auth enable
 t user add root:pw
@@ -82,4 +82,4 @@ t --user root:pw role delete root
 t --user root:pw user revoke-role root root
 t --user root:pw user get root
 t --user root:pw auth disable
-t --user nobody:x get z
+t --user missing:x get z
