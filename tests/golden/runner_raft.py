@@ -80,7 +80,7 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
 
 @dataclass
 class Member:
-    """A node, its disk, and what its caller has still to do."""
+    """A node with its simulated disk and its caller's pending work."""
 
     node: RaftNode
     config: Config
@@ -90,9 +90,9 @@ class Member:
     conf: ConfState
     applied: int
     synced: HardState
-    """What a loss of power leaves."""
+    """The hard state that survives a power loss."""
     first: tuple[ConfState, int]
-    """Configuration and index of the state that the log goes on from."""
+    """The configuration and index from which the log is replayed."""
     outstanding: Persist | None = None
     to_apply: list[Entry] = field(default_factory=list)
     to_fetch: list[Fetch] = field(default_factory=list)
@@ -118,7 +118,10 @@ def _pair(text: str) -> tuple[int, int]:
 
 
 def _entries(text: str, after: int) -> list[Entry]:
-    """`1,1:a,2+4`: terms, with data or a membership change; indexes follow `after`."""
+    """Parses a list like `1,1:a,2+4`: terms with optional data or a membership change.
+
+    The first entry has index `after` + 1.
+    """
     entries = []
     for index, item in enumerate(filter(None, text.split(",")), after + 1):
         mark = next((mark for mark in _MARKS if mark in item), None)
@@ -133,7 +136,7 @@ def _entries(text: str, after: int) -> list[Entry]:
 
 
 def filed_of(base: tuple[int, int], entries: Sequence[Entry]) -> Filed:
-    """What a disk that holds these entries tells a node that takes none of them into memory."""
+    """Returns the on-disk log summary for a node that starts with no entries in memory."""
     terms, term = [], base[1]
     for entry in entries:
         if entry.term != term:
@@ -143,7 +146,7 @@ def filed_of(base: tuple[int, int], entries: Sequence[Entry]) -> Filed:
 
 
 class RaftScript:
-    """Executes one script; call it with a command line, it gives the lines printed."""
+    """The interpreter of one script. Calling it with a command returns the output lines."""
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
@@ -158,7 +161,7 @@ class RaftScript:
         except RaftError as error:
             return [f"{type(error).__name__}: {error}"]
 
-    # -- setting up
+    # -- Setup
 
     def _config(self, node_id: int, named: dict[str, str]) -> Config:
         chosen = {name: read(named[key]) for key, (name, read) in _OPTIONS.items() if key in named}
@@ -173,7 +176,8 @@ class RaftScript:
         yield from ()
 
     def _do_node(self, number: str, *words: str) -> Iterator[str]:
-        """conf=1,2+3 term=T vote=V commit=C base=I/T terms=1,1:a,2+4 applied=A and options."""
+        """Adds a node. Takes conf=1,2+3 term=T vote=V commit=C base=I/T terms=1,1:a,2+4 applied=A
+        and configuration options."""
         _, named = _split(list(words))
         base = _pair(named.get("base", "0/0"))
         entries = _entries(named.get("terms", ""), base[0])
@@ -233,7 +237,7 @@ class RaftScript:
     def _node(self, number: str) -> RaftNode:
         return self._member(number).node
 
-    # -- inputs
+    # -- Inputs
 
     def _do_tick(self, number: str, times: str = "1") -> Iterator[str]:
         for _ in range(int(times)):
@@ -285,12 +289,12 @@ class RaftScript:
         yield from ()
 
     def _do_unload(self, number: str, index: str) -> Iterator[str]:
-        """Memory lets go of entries that the disk keeps."""
+        """Evicts entries from memory. They remain on disk."""
         self._node(number).unload_log(int(index))
         yield from ()
 
     def _do_fetch(self, number: str) -> Iterator[str]:
-        """Reads back what was asked for: one entry each, so that every step shows."""
+        """Serves pending fetches with one entry each, so that the trace shows every step."""
         m = self._member(number)
         wanted, m.to_fetch = m.to_fetch, []
         for fetch in wanted:
@@ -299,7 +303,8 @@ class RaftScript:
         yield from ()
 
     def _do_step(self, kind: str, sender: str, to: str, term: str, *words: str) -> Iterator[str]:
-        """Fields that are not given are zero; ents=1:a,1:b follow prev."""
+        """Injects a message. Omitted fields are zero, and entries are numbered from prev_index
+        + 1."""
         _, named = _split(list(words))
         cls: Any = getattr(messages, kind)
         fields: list[Any] = [int(sender), int(to), int(term)]
@@ -321,7 +326,7 @@ class RaftScript:
         self._node(to).step(cls(*fields))
         yield from ()
 
-    # -- the caller's duties
+    # -- Ready processing
 
     def _do_ready(self, number: str) -> Iterator[str]:
         m = self._member(number)
@@ -364,7 +369,7 @@ class RaftScript:
         m.node.applied_to(m.applied)
 
     def _do_reject(self, number: str) -> Iterator[str]:
-        """Applies what is due, refusing its membership changes."""
+        """Applies committed entries but rejects their membership changes."""
         m = self._member(number)
         entries, m.to_apply = m.to_apply, []
         for entry in entries:
@@ -403,9 +408,9 @@ class RaftScript:
             lines = list(self._do_ready(number))
             if lines != [f"n{number} nothing to do"]:
                 yield from lines
-        raise AssertionError(f"node {number} never becomes quiet")
+        raise AssertionError(f"node {number} does not become idle")
 
-    # -- the wire
+    # -- Network
 
     def _pick(self, words: tuple[str, ...]) -> list[Message]:
         link = next((word for word in words if "->" in word), None)
@@ -456,9 +461,9 @@ class RaftScript:
                 yield from self._do_go(str(number))
             if not self.wire:
                 return
-            assert before < 10_000, "the wire overflows"
+            assert before < 10_000, "too many messages in flight"
             list(self._do_deliver())
-        raise AssertionError("the cluster never becomes quiet")
+        raise AssertionError("the cluster does not become idle")
 
     def _do_elect(self, number: str) -> Iterator[str]:
         self._node(number).campaign()
@@ -480,13 +485,13 @@ class RaftScript:
                 self.members[message.to].node.step(message)
         yield node_text(node)
 
-    # -- snapshots and reports
+    # -- Snapshots and reports
 
     def _do_snapshot(self, number: str, peer: str) -> Iterator[str]:
-        """Takes a snapshot of what is applied, sends it, and reports it as sent."""
+        """Sends a snapshot of the applied state and reports it as sent."""
         m = self._member(number)
         term = m.node.term_at(m.applied)
-        assert term is not None, "the applied entry's term is gone"
+        assert term is not None, "the applied entry's term was compacted"
         meta = SnapshotMeta(m.applied, term, m.conf)
         message = m.node.snapshot_message(int(peer), meta)
         self.wire.append(message)
@@ -501,7 +506,7 @@ class RaftScript:
             self._node(number).report_unreachable(int(peer))
         yield from ()
 
-    # -- looking
+    # -- Inspection
 
     def _do_status(self, *numbers: str) -> Iterator[str]:
         for number in numbers or map(str, sorted(self.members)):
@@ -513,6 +518,6 @@ class RaftScript:
             yield f"{peer}: {p.state.lower()} match={p.match} next={p.next} {active}"
 
     def _do_log(self, number: str) -> Iterator[str]:
-        """What is on the node's disk."""
+        """Prints the log on the node's disk."""
         m = self._member(number)
         yield f"base={m.base[0]}/{m.base[1]} {' '.join(map(entry_text, m.entries))}".rstrip()

@@ -1,4 +1,5 @@
-"""Conversations with Envoys and gRPC programs. The name of each file says what must hold."""
+"""Runs the xDS traces in tests/golden/discovery. Each file is named after the behavior it
+checks."""
 
 from __future__ import annotations
 
@@ -13,5 +14,5 @@ FILES = sorted((Path(__file__).parent / "discovery").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_conversations(path: Path) -> None:
+def test_trace(path: Path) -> None:
     check(path, Script().execute)

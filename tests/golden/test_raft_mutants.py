@@ -1,6 +1,6 @@
-"""Tests of the tests: with a known bug put in, the trace that claims otherwise must fail.
+"""Mutation tests for the Raft traces: each injected bug must make specific traces fail.
 
-Each mutant is a mistake that a real implementation has made or could easily make.
+Each mutant is a bug that a real implementation has had or could easily have.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ MUTANTS: dict[str, tuple[Callable[[], Patches], tuple[str, ...]]] = {}
 
 
 def mutant(*traces: str) -> Callable[[Callable[[], Patches]], Callable[[], Patches]]:
-    """Registers a bug with the traces that must notice it."""
+    """Registers a mutant and the traces that must detect it."""
 
     def register(build: Callable[[], Patches]) -> Callable[[], Patches]:
         MUTANTS[build.__name__] = (build, traces)
@@ -383,12 +383,12 @@ def fails(trace: str) -> bool:
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_mutant_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KVSTORE_GOLDEN", raising=False)
     build, traces = MUTANTS[name]
-    assert not any(fails(trace) for trace in traces), "fails without the mutant already"
+    assert not any(fails(trace) for trace in traces), "a trace fails even without the mutant"
     with ExitStack() as stack:
         for context in build():
             stack.enter_context(context)
         unnoticed = [trace for trace in traces if not fails(trace)]
-    assert not unnoticed, f"{name} goes unnoticed by {unnoticed}"
+    assert not unnoticed, f"{name} is not detected by {unnoticed}"

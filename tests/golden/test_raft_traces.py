@@ -1,4 +1,4 @@
-"""Runs every trace in tests/golden/raft; each file name is a claim, and the file its proof."""
+"""Runs the traces in tests/golden/raft. Each file is named after the behavior it checks."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ def test_trace(path: Path) -> None:
     check(path, RaftScript())
 
 
-def test_there_are_traces() -> None:
+def test_traces_are_found() -> None:
     assert len(TRACES) >= 60

@@ -1,1 +1,1 @@
-"""Checkers of recorded behaviour: two for linearizability, nine for watches."""
+"""Checkers for recorded histories: two for linearizability and nine for watch guarantees."""

@@ -1,4 +1,4 @@
-"""What a checker says about a history, and how a few of its operations are shown."""
+"""The result of a check, and the formatting of counterexamples."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ SHOWN_MAX = 12
 class Verdict(Enum):
     LEGAL = "legal"
     ILLEGAL = "illegal"
-    INCONCLUSIVE = "inconclusive"  # the search's bound was reached, or facts are missing
+    INCONCLUSIVE = "inconclusive"  # the search hit its limit, or information is missing
 
 
 @dataclass(frozen=True)
 class Finding:
-    """A verdict, its reason in one sentence, and the operations that show it."""
+    """A verdict, with a message and the operations that demonstrate it."""
 
     verdict: Verdict
     sentence: str = ""
@@ -57,7 +57,7 @@ LEGAL = Finding(Verdict.LEGAL)
 
 
 def table(operations: Iterable[Operation], limit: int = SHOWN_MAX) -> str:
-    """A few operations as aligned columns: client, call, return, request, answer."""
+    """Formats up to `limit` operations as a table."""
     shown = list(operations)[:limit]
     rows = [("client", "call", "return", "request", "answer")]
     rows += [
@@ -93,7 +93,7 @@ def _span(key: bytes, end: bytes | None) -> str:
 
 
 def request_text(request: Any) -> str:
-    """A request in the words of its kind, short enough for a table."""
+    """Formats a request compactly for a table cell."""
     match request:
         case Put(key, value, lease):
             return f"put {text(key)} = {text(value)}" + (f" lease {lease}" if lease else "")

@@ -1,8 +1,7 @@
-"""Makes legal concurrent histories: clients over virtual time, answered by the model.
+"""Generates linearizable concurrent histories by running clients against the model in virtual time.
 
-A run is first planned: who asks what when, and when it takes effect. Carrying a plan out gives
-the history, with the answers of the model, and the event log. The faults of `planted` carry out
-the same plan on a store that does something wrong.
+A plan specifies each request, when it is sent and when it takes effect. Executing the plan produces
+the history and the event log. `planted` executes the same plans on a faulty store.
 """
 
 from __future__ import annotations
@@ -34,25 +33,25 @@ from tests.sim.prng import Prng
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """What kind of history: sizes, and chances in per mille."""
+    """Parameters of a generated history. Probabilities are per mille."""
 
     clients: int = 5
     operations: int = 60
     keys: int = 4
-    unknown: int = 50  # per mille of requests whose client never hears
-    refused: int = 20  # per mille that are turned down for no reason of the store's
-    expiring: int = 10  # per mille of steps at which a lease runs out
+    unknown: int = 50  # requests that never get a response
+    refused: int = 20  # requests that are rejected regardless of the store's state
+    expiring: int = 10  # steps at which a lease expires
     pause_max: int = 20
-    wait_max: int = 40  # both in units of virtual time
+    wait_max: int = 40  # this and pause_max are in virtual time units
 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """An operation without its answer, and how it takes effect."""
+    """An operation without its response, and whether it takes effect."""
 
     op: Operation
     fate: Literal["done", "absent", "turned down"] = "done"
-    lag: int = 0  # of a read that may be stale: how many changes of the store behind
+    lag: int = 0  # for a serializable read, the number of store changes that it lags behind
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +80,12 @@ def _unchanged(_: int, store: model.Store) -> model.Store:
 def carry_out(
     order: Sequence[Planned], before: Hook = _unchanged, after: Hook = _unchanged
 ) -> Recorded:
-    """The history and event log of a plan. The hooks may exchange the store before and after the
-    operation at each position: that is how faults are made."""
+    """Executes a plan and returns its history and event log.
+
+    To inject faults, the hooks can replace the store before and after each operation.
+    """
     store = model.empty()
-    past: list[model.Store] = []  # every state that the store was in
+    past: list[model.Store] = []  # all earlier states of the store
     history: list[Operation] = []
     for position, planned in enumerate(order):
         store = before(position, store)
@@ -105,7 +106,7 @@ def carry_out(
 
 
 def _answer(op: Operation, store: model.Store) -> model.Store:
-    """Applies an operation; fills in its answer unless its client never hears."""
+    """Applies an operation and records its response, unless the client never receives one."""
     changed, answer = model.apply(store, op.request)
     if op.ret is not None:
         if isinstance(answer, model.Refusal):
@@ -120,7 +121,7 @@ def plan(prng: Prng, profile: Profile = Profile()) -> Plan:
 
 
 class _Planner:
-    """Moves virtual time from one event to the next: a client calls, or a request takes effect."""
+    """A discrete-event simulation in which clients send requests that later take effect."""
 
     def __init__(self, prng: Prng, profile: Profile) -> None:
         self.prng = prng
@@ -146,7 +147,7 @@ class _Planner:
             elif called < self.profile.operations:
                 called += 1
                 end = max(end, self._call(now, client))
-        # The last operation succeeds: it shows that the store is there, and what is in it.
+        # End with a successful read of all keys, which reveals the final state.
         last = Operation(client=10**6, call=end + 1, request=Range(b"\0", TO_THE_END), ret=end + 2)
         self.order.append(Planned(last))
         return Plan(self.order)
@@ -156,7 +157,7 @@ class _Planner:
         heapq.heappush(self.queue, (time, self.sequence, client, planned))
 
     def _call(self, now: int, client: int) -> int:
-        """A client's next request; returns when it stops waiting for it."""
+        """Plans a client's next request and returns the time at which the client stops waiting."""
         profile, prng = self.profile, self.prng
         ret = now + prng.between(0, profile.wait_max)
         effect = prng.between(now, ret)
@@ -164,7 +165,8 @@ class _Planner:
         planned = Planned(Operation(client, now, request, ret), lag=self._lag(request))
         draw = prng.below(1000)
         if draw < profile.unknown:
-            # It may take effect long after the client gave up; the client goes on as another.
+            # The request may take effect long after the timeout, so the client continues under a
+            # new ID.
             fate: Literal["done", "absent"] = "done" if prng.chance(1, 2) else "absent"
             planned = Planned(Operation(client, now, request), fate)
             effect = now + prng.below(10 * profile.wait_max)
@@ -192,10 +194,10 @@ class _Planner:
         if planned.fate == "done" and not planned.lag:
             self.store, _ = model.apply(self.store, planned.op.request)
 
-    # ------------------------------------------------------------------------------- requests
+    # ---- Requests ----
 
     def _request(self) -> Request:
-        """One request, with what its client may have learned of the store's present state."""
+        """Returns a random request, which may depend on the store's current state."""
         choices: list[tuple[int, Callable[[], Request]]] = [
             (30, self._put),
             (25, self._range),
@@ -262,7 +264,7 @@ class _Planner:
         return Txn(compares, self._branch(depth), self._branch(depth))
 
     def _branch(self, depth: int) -> tuple[Put | Range | Delete | Txn, ...]:
-        """Operations on keys of their own, as the API asks; ranges only read."""
+        """Returns a transaction branch whose writes use distinct keys, as the API requires."""
         branch: list[Put | Range | Delete | Txn] = []
         for key in self.prng.shuffled(self.names)[: self.prng.below(3)]:
             draw = self.prng.below(8)
@@ -273,6 +275,6 @@ class _Planner:
             else:
                 branch.append(replace(self._range(), serializable=False))
         if depth == 0 and self.prng.chance(1, 10):
-            # Its writes must not meet those of this branch: only a nested reader is drawn.
+            # Nested transactions are read-only, so they cannot conflict with this branch's writes.
             branch.append(Txn((self._compare(),), (self._range(),), (self._range(),)))
         return tuple(branch)

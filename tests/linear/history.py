@@ -1,8 +1,8 @@
-"""What is recorded while a store is used: requests, answers, watch streams, and their times.
+"""Types for recording requests, responses and watch streams with their timestamps.
 
-The simulator and the tests of real processes record into these types; every checker of this
-package reads them. Keys and values are bytes. Times are integers of one monotonic clock
-(nanoseconds, virtual or real); only their order counts.
+The simulator and the process tests record these types, and all checkers in this package read them.
+Keys and values are bytes. Timestamps are integer nanoseconds from one monotonic clock, virtual or
+real. Only their order matters.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Literal
 
-TO_THE_END = b"\0"  # as the end of a range: every key from the first one on
+TO_THE_END = b"\0"  # as a range end, selects all keys from the start key on
 
 Target = Literal["value", "version", "create", "mod", "lease"]
 Relation = Literal["=", "!=", "<", ">"]
@@ -20,14 +20,15 @@ Kind = Literal["put", "delete"]
 
 
 class Outcome(Enum):
-    """What the client knows of its request once it stopped waiting."""
+    """The outcome of a request, as known to the client."""
 
     OK = "ok"
-    REFUSED = "refused"  # answered with an error that promises: it has had no effect and never will
-    UNKNOWN = "unknown"  # timed out or cut off: it may happen at any later time, once, or never
+    REFUSED = "refused"  # failed with an error that guarantees that it never takes effect
+    # timed out or disconnected: may take effect at most once, at any later time
+    UNKNOWN = "unknown"
 
 
-# ------------------------------------------------------------------------------------ requests
+# ---- Requests ----
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """`end` None reads one key. `revision` 0 reads the present, a positive one the past."""
+    """A read of a range, or of one key if `end` is None. Revision 0 reads the current state."""
 
     key: bytes
     end: bytes | None = None
@@ -57,7 +58,8 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """`operand` is bytes for the target "value" and an integer for every other."""
+    """A transaction condition. `operand` is bytes for the target "value" and an integer
+    otherwise."""
 
     key: bytes
     target: Target
@@ -79,7 +81,7 @@ class Compact:
 
 @dataclass(frozen=True, slots=True)
 class LeaseGrant:
-    """The id is chosen by the client, or filled in by the recorder from the answer."""
+    """A lease grant. The client chooses the ID, or the recorder copies it from the response."""
 
     lease_id: int
     ttl_s: int
@@ -88,17 +90,17 @@ class LeaseGrant:
 @dataclass(frozen=True, slots=True)
 class LeaseRevoke:
     lease_id: int
-    ttl_s: int = 0  # without meaning here; one shape for both lease requests
+    ttl_s: int = 0  # unused; gives both lease requests the same fields
 
 
 Request = Put | Range | Delete | Txn | Compact | LeaseGrant | LeaseRevoke
 
-# ------------------------------------------------------------------------------------- answers
+# ---- Responses ----
 
 
 @dataclass(frozen=True, slots=True)
 class KV:
-    """One key as a read shows it; `create`, `mod` are revisions, `lease` 0 means none."""
+    """A key-value pair. `create` and `mod` are revisions, and `lease` is 0 if there is none."""
 
     key: bytes
     value: bytes
@@ -110,8 +112,11 @@ class KV:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """`revision` is the header's. `parts` are the answers to the operations of a transaction's
-    branch, in order; their revision may be 0, which says nothing."""
+    """A response with its header revision.
+
+    `parts` holds the responses to the operations of a transaction's branch, in order. Their
+    revision may be 0, which means unspecified.
+    """
 
     revision: int
     kvs: tuple[KV, ...] = ()
@@ -123,11 +128,11 @@ class Response:
 
 @dataclass(slots=True)
 class Operation:
-    """One request of one client, from the moment before it was sent to the one after its answer.
+    """One client request, timed from just before it was sent until just after its response.
 
-    `ret` is None when no answer came (the outcome is then UNKNOWN) and counts as infinitely late.
-    `error` is the server's message, word for word. Models other than the store's bring request
-    and response types of their own.
+    If no response arrived, the outcome is UNKNOWN and `ret` is None, which counts as infinitely
+    late. `error` is the server's exact message. Models other than the store model define their own
+    request and response types.
     """
 
     client: int
@@ -139,25 +144,25 @@ class Operation:
     error: str = ""
 
 
-# ------------------------------------------------------------------------------------- watches
+# ---- Watches ----
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A change of one key. A delete's `kv` holds only its key and, in `mod`, its revision."""
+    """A change to one key. For a delete, `kv` holds only the key and the revision in `mod`."""
 
     kind: Kind
     kv: KV
     prev: KV | None = None
 
 
-# The event log: every revision that changed something, in order, with all its events.
+# The event log: every revision that changed a key, in order, with all of its events.
 Witness = Sequence[tuple[int, tuple[Event, ...]]]
 
 
 @dataclass(frozen=True, slots=True)
 class WatchResponse:
-    """`at` is when the client received it; `fragment` says that more of the same one follows."""
+    """A watch response received at time `at`. `fragment` means that more fragments follow."""
 
     at: int
     revision: int
@@ -171,10 +176,10 @@ class WatchResponse:
 
 @dataclass(slots=True)
 class WatchRecord:
-    """One watch as its client saw it, from its creation to the end of its stream.
+    """The responses that a client received on one watch, from creation until the stream closed.
 
-    A client that reconnects begins another record, with the start revision it resumes from.
-    `filters` holds the kinds of event ("put", "delete") that were not wanted.
+    A client that reconnects starts a new record at the revision from which it resumes. `filters`
+    holds the excluded event types ("put", "delete").
     """
 
     client: int
@@ -187,12 +192,12 @@ class WatchRecord:
 
 
 def covers(key: bytes, end: bytes | None, candidate: bytes) -> bool:
-    """Whether a range as requests name it holds the candidate key."""
+    """Returns whether the range given by `key` and `end` contains `candidate`."""
     if end is None:
         return candidate == key
     return candidate >= key and (end == TO_THE_END or candidate < end)
 
 
 def deleted(key: bytes, revision: int) -> KV:
-    """The pair that a delete event carries."""
+    """Returns the key-value pair of a delete event."""
     return KV(key, b"", 0, revision, 0)

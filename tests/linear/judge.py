@@ -1,9 +1,11 @@
-"""One verdict on everything that was recorded: both checkers, and every promise of every watch.
+"""Checks a recorded run with both linearizability checkers and all watch checks.
 
-What must be so before a verdict means anything: the store was empty when the history began; each
-client waited for one request at a time (one that it gave up may still happen); and the record goes
-on to the end: either the event log is whole and something succeeded, or, where there is no log,
-the last operation succeeded.
+The result is meaningful only under these preconditions:
+
+- The store was empty when the history began.
+- Each client waited for one request at a time. An abandoned request may still take effect.
+- The record is complete: either the event log is complete and at least one operation succeeded, or
+  there is no log and the last operation succeeded.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ _SHOWN_MAX = 10
 
 @dataclass(slots=True)
 class Judgement:
-    """What was wrong, as sentences (none if all is well), and what was looked at."""
+    """The violations found in a run, and counts of what was checked."""
 
     problems: list[str] = field(default_factory=list)
     operations: int = 0
@@ -34,7 +36,7 @@ class Judgement:
     watches: int = 0
     events: int = 0
     undecided: bool = False
-    """The search was given up at its bound; the revision check alone has judged."""
+    """Whether the search hit its limit, so that only the revision check produced a verdict."""
 
     @property
     def legal(self) -> bool:
@@ -43,13 +45,13 @@ class Judgement:
     def __str__(self) -> str:
         shown = self.problems[:_SHOWN_MAX]
         more = len(self.problems) - len(shown)
-        return "\n".join([*shown, f"… and {more} more"] if more > 0 else shown) or "all is well"
+        return "\n".join([*shown, f"… and {more} more"] if more > 0 else shown) or "no violations"
 
     def demand(self) -> None:
-        """Raises AssertionError with the counter-example if anything was wrong or undecided."""
+        """Raises AssertionError if there is a violation or the search was inconclusive."""
         if not self.legal:
             raise AssertionError(str(self))
-        assert not self.undecided, "the search was given up at its bound"
+        assert not self.undecided, "the search reached its state limit"
 
 
 def judge(
@@ -59,12 +61,12 @@ def judge(
     *,
     states_max: int = wgl.STATES_MAX,
 ) -> Judgement:
-    """The verdict; `witness` is the store's whole event log.
+    """Checks a run. `witness` is the store's complete event log.
 
-    Without it unknown outcomes are left to the search, no lease with keys may have expired, and
-    watches cannot be judged.
+    Without the log, the search must resolve unknown outcomes, no lease with keys may have expired,
+    and watches cannot be checked.
     """
-    assert witness is not None or not watches, "watches are judged against the event log"
+    assert witness is not None or not watches, "checking watches requires the event log"
     judgement = Judgement(
         operations=len(history),
         unknown=sum(op.outcome is Outcome.UNKNOWN for op in history),
@@ -95,7 +97,7 @@ def judge(
 
 
 def _compactions(history: Sequence[Operation]) -> list[tuple[int, int]]:
-    """(time, revision) of each compaction that may have happened, from its call on."""
+    """Returns the call time and revision of each compaction that may have taken effect."""
     return [
         (op.call, op.request.revision)
         for op in history
@@ -109,13 +111,17 @@ def _disagree(one: Finding, other: Finding) -> bool:
 
 
 def _log_differs(store: model.Store, witness: Witness) -> list[str]:
-    """Where the log is not what the answered and settled writes make. Previous pairs in it are not
-    looked at: a log need not hold them."""
+    """Returns the differences between the event log and the effects of the recorded writes.
+
+    Previous values are ignored, because a log does not have to include them.
+    """
     made = {revision: _bare(events) for revision, events in model.log_of(store)}
     logged = {revision: _bare(events) for revision, events in witness}
     return [
-        f"revision {revision} is {logged.get(revision, 'nothing')} in the event log, "
-        f"but the requests made {made.get(revision, 'nothing')}"
+        (
+            f"revision {revision} is {logged.get(revision, 'missing')} in the event log, but the "
+            f"requests produced {made.get(revision, 'nothing')}"
+        )
         for revision in sorted({*made, *logged})
         if made.get(revision) != logged.get(revision)
     ]
@@ -126,11 +132,11 @@ def _bare(events: Sequence[Event]) -> tuple[Event, ...]:
 
 
 def _unfit(history: Sequence[Operation], witness: Witness | None) -> list[str]:
-    """Why nothing can be said about this history."""
+    """Returns the preconditions that the history violates."""
     expected = 2
     for revision, _ in witness or ():
         if revision != expected:
-            return [f"the event log has revision {revision} where {expected} must follow"]
+            return [f"the event log has revision {revision} instead of {expected}"]
         expected += 1
     if not history:
         return ["nothing was recorded"]

@@ -1,12 +1,13 @@
-"""A small model of an etcd store: what each request must answer, by the API's documents.
+"""A reference model of an etcd store, which computes the expected response to each request.
 
-`apply(store, request)` is a pure function. A `Store` is an immutable value that can be kept,
-compared and hashed in constant time, which is what a search through orders of requests needs: its
-content is a chain of commits, and the same chain is the same object.
+`apply(store, request)` is a pure function. A `Store` is immutable and can be compared and hashed in
+constant time, as the linearizability search requires: its content is a chain of commits, and equal
+chains are the same object.
 
-Written from the API reference alone, so that it cannot share a mistake with the server:
-revisions begin at 1; a request that changes anything makes exactly one; a put after a delete
-begins a new generation; a transaction's guards, its children's too, see the state before it.
+The model is based only on etcd's API reference, so that it does not share bugs with the server.
+Revisions start at 1. A request that changes anything creates exactly one revision. A put after a
+delete starts a new generation. All comparisons of a transaction, including nested ones, see the
+state before the transaction.
 """
 
 from __future__ import annotations
@@ -38,24 +39,23 @@ FUTURE = "etcdserver: mvcc: required revision is a future revision"
 LEASE_NOT_FOUND = "etcdserver: requested lease not found"
 LEASE_EXISTS = "etcdserver: lease already exists"
 
-FIRST_REVISION = 1  # of an empty store
+FIRST_REVISION = 1  # the revision of an empty store
 NEVER_COMPACTED = -1
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """The answer to a request that is turned down; it has changed nothing."""
+    """The result of a rejected request, which leaves the store unchanged."""
 
     error: str
 
 
 class Commit:
-    """The keys as one revision left them, and the chain of revisions before it.
+    """The keys at one revision, linked to the earlier revisions.
 
-    `changes` are the pairs that it wrote, in order; one with version 0 is a deletion. Commits are
-    made by `then`, which gives the same object for the same changes, so that two commits are equal
-    exactly if they are identical. `jump` points some way back along the chain, such that any
-    earlier revision is reached in a logarithmic number of steps.
+    `changes` holds the written pairs in order, with version 0 for a deletion. `then` returns the
+    same object for the same changes, so commits are equal only if they are identical. `jump` is a
+    skip pointer that reaches any earlier revision in a logarithmic number of steps.
     """
 
     __slots__ = ("changes", "child", "jump", "keys", "others", "parent", "revision")
@@ -78,7 +78,8 @@ class Commit:
         self.jump = far if even else parent
 
     def then(self, changes: tuple[KV, ...], keys: Mapping[bytes, KV]) -> Commit:
-        """The next revision; `keys` is the whole content after it."""
+        """Returns the commit for the next revision. `keys` is the complete content after the
+        changes."""
         if self.child is None:
             self.child = Commit(keys, changes, self)
         if self.child.changes == changes:
@@ -91,7 +92,8 @@ class Commit:
         return child
 
     def at(self, revision: int) -> Commit:
-        """The commit of this revision, which must not lie after this one or before the first."""
+        """Returns the commit of `revision`, which must be between the first revision and this
+        one."""
         found = self
         while found.revision > revision:
             if found.jump.revision >= revision:
@@ -102,7 +104,7 @@ class Commit:
         return found
 
     def events(self) -> tuple[Event, ...]:
-        """What a watch of everything is told of this revision, previous pairs included."""
+        """Returns the watch events of this revision, including previous values."""
         before = self.parent.keys if self.parent is not None else {}
         return tuple(
             Event("put" if kv.version else "delete", kv, before.get(kv.key)) for kv in self.changes
@@ -110,7 +112,7 @@ class Commit:
 
 
 class Store(NamedTuple):
-    """A whole store: its content, the revision it was compacted at, the leases that live."""
+    """The state of a store: its content, compaction revision and active leases."""
 
     head: Commit
     compacted: int = NEVER_COMPACTED
@@ -126,12 +128,13 @@ def empty() -> Store:
 
 
 def apply(store: Store, request: Request) -> tuple[Store, Response | Refusal]:
-    """The store after the request, and its answer; the same store if nothing has changed."""
+    """Returns the new store and the response. The store is unchanged if the request has no
+    effect."""
     return _APPLY[type(request)](store, request)
 
 
 def log_of(store: Store) -> list[tuple[int, tuple[Event, ...]]]:
-    """Every revision that changed something, with its events."""
+    """Returns every revision that changed a key, with its events."""
     log: list[tuple[int, tuple[Event, ...]]] = []
     commit = store.head
     while commit.parent is not None:
@@ -142,7 +145,7 @@ def log_of(store: Store) -> list[tuple[int, tuple[Event, ...]]]:
 
 
 def agrees(expected: Response, given: Response) -> bool:
-    """Whether two answers are the same, but that a part need not tell its revision."""
+    """Returns whether two responses are equal, allowing nested responses to omit their revision."""
     if expected == given:
         return True
     if not expected.parts or len(expected.parts) != len(given.parts):
@@ -165,11 +168,11 @@ def _told(expected: Response, given: Response) -> Response:
     )
 
 
-# --------------------------------------------------------------------------- reading and writing
+# ---- Reads and writes ----
 
 
 def read(keys: Mapping[bytes, KV], request: Range, revision: int) -> Response:
-    """What a read of this content answers, with `revision` in the header."""
+    """Returns the response to a read of `keys`, with `revision` in the header."""
     if request.end is None:
         kv = keys.get(request.key)
         found: tuple[KV, ...] = () if kv is None else (kv,)
@@ -185,7 +188,7 @@ def read(keys: Mapping[bytes, KV], request: Range, revision: int) -> Response:
 
 
 class _Writing:
-    """The changes of one request while it is carried out."""
+    """The uncommitted changes of one request."""
 
     __slots__ = ("base", "changes", "keys")
 
@@ -196,7 +199,7 @@ class _Writing:
 
     @property
     def revision(self) -> int:
-        """What an answer given now holds: the new revision once anything has changed."""
+        """The header revision at this point: the new revision once anything has changed."""
         return self.base.revision + bool(self.changes)
 
     def put(self, request: Put) -> Response:
@@ -226,7 +229,7 @@ class _Writing:
 
 
 def _refusal(store: Store, request: Put | Range | Delete) -> Refusal | None:
-    """Why a plain operation would be turned down in this state."""
+    """Returns the error for a single operation in this state, or None if it is valid."""
     if isinstance(request, Range) and request.revision > 0:
         if request.revision > store.revision:
             return Refusal(FUTURE)
@@ -261,7 +264,7 @@ def _delete(store: Store, request: Delete) -> tuple[Store, Response | Refusal]:
     return store._replace(head=writing.commit()), answer
 
 
-# --------------------------------------------------------------------------------- transactions
+# ---- Transactions ----
 
 _RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
     "=": operator.eq,
@@ -272,14 +275,15 @@ _RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
 
 
 class _Choice(NamedTuple):
-    """A transaction with the branch that its guards chose; `plan` aligns with the branch."""
+    """An evaluated transaction. `plan` has one item per operation of the chosen branch."""
 
     succeeded: bool
     plan: tuple[_Choice | Put | Range | Delete, ...]
 
 
 def holds(keys: Mapping[bytes, KV], compare: Compare) -> bool:
-    """Whether one guard holds; a missing key counts as zeros, and has no value to compare."""
+    """Evaluates a comparison. For a missing key, numeric fields are 0 and value comparisons
+    fail."""
     kv = keys.get(compare.key)
     if compare.target == "value":
         return kv is not None and _RELATIONS[compare.relation](kv.value, compare.operand)
@@ -314,7 +318,7 @@ def _carry_out(writing: _Writing, choice: _Choice) -> Response:
             parts.append(writing.put(one))
         elif isinstance(one, Delete):
             parts.append(writing.delete_range(one))
-        elif one.revision > 0:  # the past as it was committed, without this transaction's changes
+        elif one.revision > 0:  # a historical read does not see this transaction's changes
             parts.append(read(writing.base.at(one.revision).keys, one, writing.revision))
         else:
             parts.append(read(writing.keys, one, writing.revision))
@@ -331,7 +335,7 @@ def _txn(store: Store, request: Txn) -> tuple[Store, Response | Refusal]:
     return store._replace(head=writing.commit()), answer
 
 
-# ------------------------------------------------------------------------ compaction and leases
+# ---- Compaction and leases ----
 
 
 def _compact(store: Store, request: Compact) -> tuple[Store, Response | Refusal]:
@@ -343,12 +347,12 @@ def _compact(store: Store, request: Compact) -> tuple[Store, Response | Refusal]
 
 
 def attached(keys: Mapping[bytes, KV], lease_id: int) -> list[bytes]:
-    """The keys that go with this lease, in order."""
+    """Returns the sorted keys that are attached to a lease."""
     return sorted(name for name, kv in keys.items() if kv.lease == lease_id)
 
 
 def _lease_grant(store: Store, request: LeaseGrant) -> tuple[Store, Response | Refusal]:
-    # A lease without keys lapses without a trace; only one that still holds keys surely lives.
+    # A lease without keys can expire unobserved, so only one with keys is known to exist.
     if request.lease_id in store.leases and attached(store.head.keys, request.lease_id):
         return store, Refusal(LEASE_EXISTS)
     leases = store.leases | {request.lease_id}

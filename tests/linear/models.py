@@ -1,4 +1,4 @@
-"""Sequential specifications for the search: the whole store, a register, a text map, a lock."""
+"""Sequential specifications for the search: the store, a register, a string map and a lock."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.linear.wgl import Item, item
 JUDGED_ERRORS = (model.COMPACTED, model.FUTURE)
 
 
-# ------------------------------------------------------------------------------ the whole store
+# ---- Store ----
 
 
 def judged_error(op: Operation) -> bool:
-    """Whether a refusal says something about the store's state that can be checked.
+    """Returns whether an operation failed with an error that the model can verify.
 
-    Others (no leader, too large, a lease that lapsed unseen) say nothing, and are left out.
+    Other errors (no leader, request too large, a lease that expired unobserved) are ignored.
     """
     return (
         op.outcome is Outcome.REFUSED
@@ -29,15 +29,14 @@ def judged_error(op: Operation) -> bool:
 
 
 def reads_only(request: object) -> bool:
-    """Whether a request can change nothing whatever the state is."""
+    """Returns whether a request is read-only in every state."""
     if isinstance(request, Txn):
         return all(reads_only(one) for one in (*request.success, *request.failure))
     return isinstance(request, Range)
 
 
 def may_be_stale(request: object) -> bool:
-    """Whether the API allows an answer from the past: a serializable read, or a transaction of
-    nothing but such reads."""
+    """Returns whether a request may return stale data, because it has only serializable reads."""
     if isinstance(request, Txn):
         branches = (*request.success, *request.failure)
         return all(isinstance(one, Range) and one.serializable for one in branches)
@@ -45,7 +44,7 @@ def may_be_stale(request: object) -> bool:
 
 
 class StoreModel:
-    """An etcd store; answers carry revisions, so there is seldom more than one order to try."""
+    """An etcd store. Responses carry revisions, so there is rarely more than one order to try."""
 
     def initial(self) -> model.Store:
         return model.empty()
@@ -61,7 +60,7 @@ class StoreModel:
         return None
 
     def parts(self, history: Sequence[Operation]) -> list[list[Item]]:
-        """One part: revisions tie all keys together."""
+        """Returns a single partition, because revisions are shared by all keys."""
         births = _births(history)
         items: list[Item] = []
         for op in history:
@@ -79,7 +78,8 @@ class StoreModel:
 
 
 def _births(history: Sequence[Operation]) -> dict[int, int]:
-    """For each revision the first call of any answered write that could have made it."""
+    """Maps each revision to the earliest call time of a successful write that could have created
+    it."""
     births: dict[int, int] = {}
     for op in history:
         if op.outcome is Outcome.OK and not reads_only(op.request):
@@ -89,21 +89,22 @@ def _births(history: Sequence[Operation]) -> dict[int, int]:
 
 
 def _earliest(op: Operation, births: dict[int, int]) -> float:
-    """From when on a read that may be stale can take effect: not before its revision was born.
+    """Returns the earliest time at which a serializable read can take effect.
 
-    That is no extra demand, only a shorter search: any order has the read after that write.
+    A read cannot precede the write that created its revision. Every valid order satisfies this, so
+    the limit only shortens the search.
     """
     if op.outcome is Outcome.OK and isinstance(op.response, Response):
         return min(op.call, births.get(op.response.revision, -inf))
     return -inf
 
 
-# ---------------------------------------------------------------------------------- a register
+# ---- Register ----
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """Answered with the value, None while nothing was written."""
+    """A read that returns the value, or None before the first write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,14 +114,14 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Cas:
-    """Answered with whether the value was `old` and is now `new`."""
+    """A compare-and-swap that returns whether it replaced `old` with `new`."""
 
     old: int
     new: int
 
 
 class RegisterModel:
-    """One register. Its state is the value in a tuple, an empty one while nothing was written."""
+    """A single register. The state is a tuple with the value, or empty before the first write."""
 
     def initial(self) -> tuple[int, ...]:
         return ()
@@ -141,18 +142,18 @@ class RegisterModel:
 
 
 def _tells(op: Operation, reading: type) -> bool:
-    """Whether an operation can have had an effect or holds an answer to explain."""
+    """Returns whether an operation may have had an effect or has a response to verify."""
     if op.outcome is Outcome.UNKNOWN:
         return not isinstance(op.request, reading)
     return op.outcome is Outcome.OK
 
 
-# ---------------------------------------------------------------------------------- a text map
+# ---- String map ----
 
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Answered with the key's text, empty if there is none."""
+    """A read that returns the key's value, or an empty string if it is unset."""
 
     key: str
 
@@ -170,7 +171,7 @@ class Append:
 
 
 class TextMapModel:
-    """Texts under keys; every key is a part of its own."""
+    """A map of strings. Each key is checked independently."""
 
     def initial(self) -> str:
         return ""
@@ -191,12 +192,12 @@ class TextMapModel:
         return list(groups.values())
 
 
-# -------------------------------------------------------------------------------------- a lock
+# ---- Lock ----
 
 
 @dataclass(frozen=True, slots=True)
 class Acquire:
-    """Answered with a fencing token, a number above every earlier one."""
+    """A lock request that returns a fencing token greater than all earlier ones."""
 
     lock: str
 
@@ -207,8 +208,10 @@ class Release:
 
 
 class LockModel:
-    """Mutual exclusion with fencing tokens. The state is the holder (None: free) and the last
-    token; every lock is a part of its own."""
+    """Mutual exclusion with fencing tokens. Each lock is checked independently.
+
+    The state is the holder (None if the lock is free) and the last token.
+    """
 
     def initial(self) -> tuple[int | None, int]:
         return None, 0
@@ -220,7 +223,7 @@ class LockModel:
         if holder is not None:
             return None
         if op.outcome is Outcome.UNKNOWN:
-            return op.client, last  # the token that it took was never told
+            return op.client, last  # its token was never observed
         return (op.client, op.response) if op.response > last else None
 
     def parts(self, history: Sequence[Operation]) -> list[list[Item]]:

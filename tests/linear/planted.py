@@ -1,8 +1,8 @@
-"""Plants one fault in a legal run, of six kinds, such that the history is certainly illegal.
+"""Injects one of six kinds of fault into a valid run, to produce a non-linearizable history.
 
-Each planter carries out the plan of a legal run on a store that does one thing wrong, or changes
-one answer, and then proves by a simple argument (given with it) that no order can explain what the
-clients were told. A place where the proof fails is left, and another one tried.
+Each injector executes the plan on a faulty store or changes one response. It then verifies a simple
+condition, stated in its docstring, which proves that no order explains the responses. If the
+condition does not hold, it tries another position.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ Planter = Callable[[Plan, Prng], Iterator[Recorded]]
 
 
 def plant(kind: str, plan: Plan, prng: Prng) -> Recorded:
-    """The run with one fault of this kind. Raises LookupError if the run has no place for it."""
+    """Returns the run with one fault of this kind. Raises LookupError if no position is
+    suitable."""
     found = next(PLANTERS[kind](plan, prng), None)
     if found is None:
-        raise LookupError(f"no place for a {kind} in this run")
+        raise LookupError(f"cannot inject a {kind} into this run")
     return found
 
 
@@ -37,7 +38,7 @@ def _writer(op: Operation) -> bool:
 
 
 def _positions(plan: Plan, prng: Prng, wanted: Callable[[Planned], bool]) -> list[int]:
-    """Where in the order such operations stand that their clients hear of, in random order."""
+    """Returns the shuffled positions of matching operations that take effect and get a response."""
     fitting = [
         position
         for position, planned in enumerate(plan.order)
@@ -47,7 +48,7 @@ def _positions(plan: Plan, prng: Prng, wanted: Callable[[Planned], bool]) -> lis
 
 
 def _of(recorded: Recorded, planned: Planned) -> Operation:
-    """The record of a planned operation; its client had one in flight, so the call tells it."""
+    """Returns the recorded operation for a planned one, identified by client and call time."""
     wanted = (planned.op.client, planned.op.call)
     return next(op for op in recorded.history if (op.client, op.call) == wanted)
 
@@ -61,11 +62,10 @@ def _may_write(planned: Planned) -> bool:
 
 
 def stale_read(plan: Plan, prng: Prng) -> Iterator[Recorded]:
-    """A linearizable read answers from an old state.
+    """Makes a linearizable read return an old state.
 
-    Either as that state would, header and all: illegal because somebody had been told of a later
-    revision before the read was called. Or with the old pairs under the present header: illegal
-    because the pairs at that revision are others.
+    With the old header, this is illegal because a client saw a later revision before the read was
+    sent. With the current header, it is illegal because the keys differ at that revision.
     """
     legal = plan.carry_out()
     states = _states(plan)
@@ -94,7 +94,7 @@ def _told_before(one: Operation, op: Operation, revision: int) -> bool:
 
 
 def _states(plan: Plan) -> dict[int, model.Store]:
-    """The last state of each revision in the legal run."""
+    """Returns the last state at each revision of the valid run."""
     states = {1: model.empty()}
 
     def keep(_: int, store: model.Store) -> model.Store:
@@ -111,9 +111,9 @@ def _with_answer(recorded: Recorded, op: Operation, answer: Response) -> Recorde
 
 
 def lost_write(plan: Plan, prng: Prng) -> Iterator[Recorded]:
-    """An acknowledged write is forgotten at once.
+    """Discards an acknowledged write immediately.
 
-    Illegal because the next write is acknowledged with the same revision.
+    This is illegal because the next write is acknowledged with the same revision.
     """
     for position in _positions(plan, prng, _may_write):
         kept: list[model.Store] = []
@@ -136,9 +136,10 @@ def lost_write(plan: Plan, prng: Prng) -> Iterator[Recorded]:
 
 
 def double_apply(plan: Plan, prng: Prng) -> Iterator[Recorded]:
-    """A put takes effect a second time, some operations later, as a careless retry would do it.
+    """Applies a put again a few operations later, as an unsafe retry would.
 
-    Illegal because its second revision is nobody's, and somebody saw it or a later one.
+    This is illegal because no request accounts for the extra revision, and a client saw that
+    revision or a later one.
     """
     for position in _positions(plan, prng, _is_put):
         again = position + prng.below(8)
@@ -162,9 +163,9 @@ def double_apply(plan: Plan, prng: Prng) -> Iterator[Recorded]:
 
 
 def swapped_order(plan: Plan, prng: Prng) -> Iterator[Recorded]:
-    """Of two writes the second was called after the first had returned, but goes before it.
+    """Applies a write before another one that returned before it was sent.
 
-    Illegal by their revisions and times alone.
+    This is illegal because the revision order contradicts real time.
     """
     for later in _positions(plan, prng, _may_write):
         second = plan.order[later].op
@@ -187,9 +188,9 @@ def swapped_order(plan: Plan, prng: Prng) -> Iterator[Recorded]:
 
 
 def revision_gap(plan: Plan, prng: Prng) -> Iterator[Recorded]:
-    """The store skips a revision before a write.
+    """Skips a revision before a write.
 
-    Illegal because a write was told its revision, and nobody made the one before.
+    This is illegal because the write returns a revision whose predecessor no request created.
     """
     for position in _positions(plan, prng, _may_write):
 
@@ -204,10 +205,7 @@ def revision_gap(plan: Plan, prng: Prng) -> Iterator[Recorded]:
 
 
 def phantom(plan: Plan, prng: Prng) -> Iterator[Recorded]:
-    """A read shows a value that nobody ever wrote.
-
-    Illegal because of that.
-    """
+    """Makes a read return a value that was never written."""
     legal = plan.carry_out()
     for position in _positions(plan, prng, lambda one: isinstance(one.op.request, Range)):
         op = _of(legal, plan.order[position])

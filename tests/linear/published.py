@@ -1,4 +1,4 @@
-"""Reads the published histories: Jepsen's log of a register, and the key-value records."""
+"""Parsers for published histories: Jepsen's register logs and the key-value histories."""
 
 from __future__ import annotations
 
@@ -21,26 +21,28 @@ _TEXT_LINE = re.compile(
 
 
 def register_verdicts() -> dict[str, bool]:
-    """For each register history whether it is linearizable, as published."""
+    """Maps each register history to its published linearizability verdict."""
     lines = (DIRECTORY / "VERDICTS").read_text().splitlines()
     pairs = (line.split() for line in lines if line and not line.startswith("#"))
     return {name: verdict == "true" for name, verdict in pairs}
 
 
 def text_verdicts() -> dict[str, bool]:
-    """The same for the key-value histories; their names tell."""
+    """Maps each key-value history to its verdict, which is part of the file name."""
     return {path.name: "-ok" in path.name for path in sorted(DIRECTORY.glob("c*.txt"))}
 
 
 def register_history(name: str) -> list[Operation]:
-    """Times are line numbers. A read that timed out is left out of the search by its outcome; any
-    other request that did is unknown: it may have happened."""
+    """Parses a register history, using line numbers as timestamps.
+
+    The search ignores reads that timed out. Other requests that timed out have an unknown outcome.
+    """
     history: list[Operation] = []
     pending: dict[str, Operation] = {}
     for number, line in enumerate((DIRECTORY / name).read_text().splitlines()):
         found = _REGISTER_LINE.fullmatch(line)
         if found is None:
-            continue  # the nemesis speaks in between
+            continue  # a nemesis log line
         process, kind, f, value = found.group("process", "type", "f", "value")
         if kind == "invoke":
             op = Operation(int(process), number, _register_request(f, value))
@@ -70,7 +72,10 @@ def _register_request(f: str, value: str) -> Read | Write | Cas:
 
 
 def text_history(name: str) -> list[Operation]:
-    """Times are line numbers; a request without an answer is unknown."""
+    """Parses a key-value history, using line numbers as timestamps.
+
+    A request without a response has an unknown outcome.
+    """
     history: list[Operation] = []
     pending: dict[str, Operation] = {}
     for number, line in enumerate((DIRECTORY / name).read_text().splitlines()):

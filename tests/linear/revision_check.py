@@ -1,19 +1,19 @@
-"""Judges a history by the revisions in its answers: no search, nearly linear time.
+"""Checks linearizability in nearly linear time, using the revisions in responses instead of a
+search.
 
-etcd's answers say which state of the store they saw. That fixes the order of the writes, a chain
-of revisions, and for every other operation the links of the chain between which it stands. So:
+Every etcd response carries the revision that it observed. This orders the writes into a chain and
+positions every other operation between two links of that chain. The checker verifies that:
 
-1. the writers must form a chain without a gap and without two of the same revision;
-2. replayed on the model in that order, every answer must come out as it was given;
-3. the order must agree with real time. Each operation takes effect at some moment between its
-   call and its return; along the chain these moments never go back. The earliest possible moments
-   are worked out from the front; an operation whose earliest moment lies after its return shows
-   that the order contradicts time.
+1. The writes form a chain without gaps or duplicate revisions.
+2. Replaying the chain on the model reproduces every response.
+3. The order is consistent with real time. Each operation takes effect between its call and its
+   return, and these times never decrease along the chain. The checker computes the earliest
+   possible times from the start, and reports an operation whose earliest time is after its return.
 
-Unknown outcomes must have been settled before (`settle`); writes that were not make the verdict
-INCONCLUSIVE as soon as a revision is missing. What leaves no trace in any log is taken at its
-mildest: a compaction of unknown outcome may explain an error but forbids nothing, and a lease
-that was never acknowledged may have been granted.
+Unknown outcomes must be resolved first with `settle`. Otherwise a missing revision makes the
+verdict INCONCLUSIVE. Operations that leave no trace in the event log are treated leniently: a
+compaction with an unknown outcome can explain an error but forbids nothing, and an unacknowledged
+lease may have been granted.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ from tests.linear.models import judged_error, may_be_stale, reads_only
 
 
 def check(history: Sequence[Operation]) -> Finding:
-    """The verdict on a history that began on an empty store."""
+    """Checks a history that began on an empty store."""
     return judged(history)[0]
 
 
 def judged(history: Sequence[Operation]) -> tuple[Finding, model.Store | None]:
-    """The verdict, and for a legal history the store that it leaves."""
+    """Returns the result of the check and, if the history is legal, the final store."""
     chain = _Chain(history)
     with collector_paused():
         try:
@@ -60,9 +60,9 @@ def judged(history: Sequence[Operation]) -> tuple[Finding, model.Store | None]:
 
 
 def writes(request: object, response: Response) -> bool:
-    """Whether an answer says that the request made a revision.
+    """Returns whether a response shows that the request created a revision.
 
-    A lease's revocation does not tell: it makes one if the lease had keys.
+    Returns False for a lease revocation, whose response does not show whether the lease had keys.
     """
     if isinstance(request, Put):
         return True
@@ -75,7 +75,7 @@ def writes(request: object, response: Response) -> bool:
 
 
 class _BrokenError(Exception):
-    """Carries the finding out of the depth."""
+    """Aborts the check with a result."""
 
     def __init__(self, finding: Finding) -> None:
         super().__init__(finding.sentence)
@@ -89,7 +89,8 @@ def _demand(condition: bool, sentence: str, *operations: Operation | None) -> No
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """A check makes many objects and drops none: looking for garbage would be most of its time."""
+    """Disables garbage collection, which would dominate a check that allocates but frees
+    nothing."""
     was = gc.isenabled()
     gc.disable()
     try:
@@ -101,8 +102,11 @@ def collector_paused() -> Iterator[None]:
 
 @dataclass(slots=True)
 class _Place:
-    """An operation beside the chain: after link `after` (−1: after nothing), before link `before`
-    (None: before nothing), not earlier than `floor`. `pushes`: it holds back what comes after."""
+    """The ordering constraints of an operation that is not a link of the chain.
+
+    It takes effect after link `after` (-1 for none), before link `before` (None for none) and no
+    earlier than time `floor`. If `pushes` is set, it also delays the links that follow it.
+    """
 
     op: Operation
     after: int
@@ -113,12 +117,12 @@ class _Place:
 
 @dataclass
 class _Chain:
-    """The links, writers and compactions in order, and everything that hangs on them."""
+    """The ordered chain of writes and compactions (its links), and the checks based on it."""
 
     history: Sequence[Operation]
     links: list[Operation] = field(default_factory=list)
     link_of_revision: dict[int, int] = field(default_factory=dict)
-    states: list[model.Store] = field(default_factory=list)  # by revision − 1
+    states: list[model.Store] = field(default_factory=list)  # indexed by revision - 1
     compactions: list[tuple[int, int]] = field(default_factory=list)  # (value, link), ascending
 
     def judge(self) -> None:
@@ -130,22 +134,22 @@ class _Chain:
         self._link()
         self._keep_time([*self._places(), *self._error_places(), *self._lease_places()])
 
-    # ----------------------------------------------------------------------- 1 and 2: the replay
+    # ---- Steps 1 and 2: replay ----
 
     def _collect(self) -> None:
-        """Sorts the answered operations into writers by revision, and the rest."""
+        """Separates the successful writes, indexed by revision, from the other operations."""
         self.writers: dict[int, Operation] = {}
         self.others: list[Operation] = []
         self.revocations: dict[int, list[Operation]] = {}
         for op in self.answered:
             revision = op.response.revision
-            _demand(revision >= 1, f"an answer holds revision {revision}", op)
+            _demand(revision >= 1, f"a response has invalid revision {revision}", op)
             if isinstance(op.request, LeaseRevoke):
                 self.revocations.setdefault(revision, []).append(op)
             elif writes(op.request, op.response):
                 twin = self.writers.setdefault(revision, op)
-                _demand(twin is op, f"two writes were told revision {revision}", twin, op)
-                _demand(revision > 1, "a write was told the revision of the empty store", op)
+                _demand(twin is op, f"two writes returned revision {revision}", twin, op)
+                _demand(revision > 1, "a write returned the revision of the empty store", op)
             else:
                 self.others.append(op)
         self.last = max((op.response.revision for op in self.answered), default=1)
@@ -162,8 +166,12 @@ class _Chain:
                 return
             state, answer = model.apply(state, op.request)
             self._same(op, answer, f"at revision {revision}")
-            _demand(state.revision == revision, f"revision {revision} was made by a no-change", op)
-            # Lives of leases are judged apart, in `_lease_places`.
+            _demand(
+                state.revision == revision,
+                f"revision {revision} belongs to a request that changed nothing",
+                op,
+            )
+            # `_lease_places` checks lease lifetimes separately.
             state = state._replace(leases=granted)
             self.states.append(state)
             self.writers[revision] = op
@@ -173,10 +181,10 @@ class _Chain:
             state = self.states[op.response.revision - 1]
             after, answer = model.apply(state, op.request)
             self._same(op, answer, f"in the state of revision {state.revision}")
-            _demand(after.head is state.head, "a write left the revision as it was", op)
+            _demand(after.head is state.head, "a write did not increment the revision", op)
 
     def _revocation(self, revision: int, state: model.Store) -> Operation | None:
-        """The revocation, if there is one, that deleted its keys at this revision."""
+        """Returns the lease revocation that deleted keys at this revision, if any."""
         candidates = self.revocations.get(revision, [])
         for op in candidates:
             if model.attached(state.head.keys, op.request.lease_id):
@@ -187,36 +195,40 @@ class _Chain:
     def _gap(self, revision: int) -> None:
         seen = next(op for op in self.answered if op.response.revision >= revision)
         if any(_could_write(op.request) for op in self.unknown):
-            reason = f"no answered write made revision {revision}; an unsettled one may have"
+            reason = (
+                f"no acknowledged write created revision {revision}; one with an unknown outcome "
+                "may have"
+            )
             raise _BrokenError(Finding(Verdict.INCONCLUSIVE, reason, (seen,)))
         before = self.writers.get(revision - 1)
         after = self.writers.get(revision + 1)
-        _demand(False, f"revision {revision} was made by no write", before, after, seen)
+        _demand(False, f"no write created revision {revision}", before, after, seen)
 
     def _same(self, op: Operation, answer: Response | model.Refusal, where: str) -> None:
         if isinstance(answer, model.Refusal):
-            _demand(False, f"{where} this is an error: {answer.error}", op)
+            _demand(False, f"{where} the request should have failed: {answer.error}", op)
             return
         if not model.agrees(answer, op.response):
             expected = Operation(op.client, op.call, op.request, op.ret, Outcome.OK, answer)
             writer = self.writers.get(op.response.revision)
             _demand(
                 False,
-                f"{where} the answer is not {answer_text(expected)}",
+                f"{where} the expected response is {answer_text(expected)}",
                 writer if writer is not op else None,
                 op,
             )
 
-    # ------------------------------------------------------------------------------ 3: the order
+    # ---- Step 3: ordering ----
 
     def _link(self) -> None:
-        """Makes the chain: each writer, then the compactions that saw its revision, by value."""
+        """Builds the chain: each write, then the compactions that observed its revision, by
+        target."""
         compacts = [op for op in self.others if isinstance(op.request, Compact)]
         compacts.sort(key=lambda op: (op.response.revision, op.request.revision))
         for earlier, later in pairwise(compacts):
             _demand(
                 earlier.request.revision < later.request.revision,
-                "a compaction succeeded below one that was done before",
+                "a compaction succeeded at or below an already compacted revision",
                 earlier,
                 later,
             )
@@ -233,13 +245,15 @@ class _Chain:
                 compact = next(waiting)
 
     def _first_compaction_above(self, revision: int) -> int | None:
-        """The link that made this revision unreadable."""
+        """Returns the link of the compaction that made this revision unreadable."""
         first = bisect_right(self.compactions, (revision, inf))
         return self.compactions[first][1] if first < len(self.compactions) else None
 
     def _places(self) -> Iterator[_Place]:
-        """Reads, and writes that changed nothing, stand between two writers; a read of the past
-        also before the compaction that would have refused it."""
+        """Yields the constraints of reads and no-op writes, which lie between two writes.
+
+        A historical read must also precede the compaction that would have made it fail.
+        """
         for op in self.others:
             if isinstance(op.request, LeaseGrant | LeaseRevoke):
                 continue
@@ -274,17 +288,19 @@ class _Chain:
             asked = op.request.revision
             if op.error == model.FUTURE:
                 before = None if stale else self.link_of_revision.get(asked)
-                _demand(asked > 1, "the first revision was refused as a future one", op)
+                _demand(asked > 1, "the first revision was rejected as a future revision", op)
                 yield _Place(op, -1, before, floor, pushes=not stale)
                 continue
-            # A read is refused below the compacted revision, a compaction at it as well.
+            # A read fails below the compaction revision. A compaction also fails at that revision.
             above = asked - isinstance(op.request, Compact)
             link = self._first_compaction_above(above)
             possible = self._unknown_compaction(above, op)
             if link is not None and not possible:
                 yield _Place(op, link, None, floor, pushes=not stale)
             else:
-                _demand(possible, f"nothing had compacted revision {asked}", op)
+                _demand(
+                    possible, f"revision {asked} was reported as compacted without a compaction", op
+                )
 
     def _unknown_compaction(self, above: int, op: Operation) -> bool:
         return any(
@@ -295,10 +311,11 @@ class _Chain:
         )
 
     def _lease_places(self) -> Iterator[_Place]:
-        """A lease is granted before its first use and revoked, once, after its last one.
+        """Yields the constraints that a lease is granted before its first use and revoked once
+        after its last.
 
-        Exact for ids that are granted once, as clients do; one that is granted again is only
-        held to its first grant.
+        This is exact for IDs that are granted once, as clients do. For a reused ID, only the first
+        grant is checked.
         """
         uses: dict[int, list[int]] = {}
         for link, op in enumerate(self.links):
@@ -323,9 +340,9 @@ class _Chain:
                     yield from self._revocation_place(op, grants[lease_id][0], last)
 
     def _revocation_place(self, op: Operation, grant: Operation, last: int) -> Iterator[_Place]:
-        """The place of a lease's end after its grant and after the link that used it last."""
+        """Yields the constraint that a revocation follows the lease's grant and its last use."""
         lease_id = op.request.lease_id
-        too_late = f"lease {lease_id} was used after its end"
+        too_late = f"lease {lease_id} was used after it was revoked"
         own = self.link_of_revision.get(op.response.revision, -1)
         if self.writers.get(op.response.revision) is op:
             _demand(last < own, too_late, op, self.links[last])
@@ -342,7 +359,8 @@ class _Chain:
         yield place
 
     def _between(self, op: Operation, before: int | None) -> _Place:
-        """The place of an operation that made no revision, and comes before link `before`."""
+        """Returns the constraints of an operation that created no revision and precedes link
+        `before`."""
         if op.outcome is Outcome.UNKNOWN:
             return _Place(op, -1, before, op.call)
         revision = op.response.revision
@@ -353,12 +371,13 @@ class _Chain:
             following = before if following is None else min(before, following)
         return _Place(op, after, following, op.call)
 
-    # ------------------------------------------------------------------------------- 3: the time
+    # ---- Step 3: real time ----
 
     def _keep_time(self, places: Sequence[_Place]) -> None:
-        """Works out the earliest moments along the chain; `cause` is the operation that sets them.
+        """Computes the earliest time of each link. `cause` is the operation that determines that
+        time.
 
-        A place is weighed as soon as the link before it is: then it can hold back the links after.
+        A constraint is evaluated right after its preceding link, so that it can delay later links.
         """
         by_after: dict[int, list[_Place]] = {}
         for place in places:
@@ -388,8 +407,8 @@ def _in_time(op: Operation, earliest: float, cause: Operation | None) -> None:
     if op.ret is not None and earliest > op.ret:
         _demand(
             False,
-            "by their revisions the second operation comes before the first, "
-            "but it was called after that one returned",
+            "the second operation precedes the first by revision, but was called after the first "
+            "returned",
             op,
             cause,
         )
@@ -400,7 +419,7 @@ def _could_write(request: object) -> bool:
 
 
 def _oldest_read(request: object, response: Response) -> int | None:
-    """The oldest past revision that an answered request read, if it read any."""
+    """Returns the oldest historical revision that a successful request read, if any."""
     if isinstance(request, Range):
         return request.revision if request.revision > 0 else None
     if not isinstance(request, Txn):
@@ -411,7 +430,7 @@ def _oldest_read(request: object, response: Response) -> int | None:
 
 
 def _leases_used(request: object, response: Response) -> Iterator[int]:
-    """The leases that an answered request attached keys to."""
+    """Yields the leases to which a successful request attached keys."""
     if isinstance(request, Put):
         if request.lease:
             yield request.lease

@@ -1,8 +1,8 @@
-"""Decides unknown outcomes from the complete event log, and finds what the system did by itself.
+"""Resolves unknown outcomes and detects lease expiries, using the complete event log.
 
-A write whose client heard nothing either made one of the revisions that no answered write claims,
-or it never happened. With that known a history needs no guessing: both checkers stay fast, and
-an effect that nobody asked for shows as a revision that nobody made.
+A write without a response either created a revision that no acknowledged write accounts for, or
+never took effect. Resolving this first keeps both checkers fast, and any unrequested change shows
+up as a revision without a write.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from tests.linear.history import (
 from tests.linear.models import reads_only
 from tests.linear.revision_check import writes
 
-SYSTEM = -1  # the client of what no client asked for: the expiry of leases
+SYSTEM = -1  # the client ID used for lease expiries
 
 
 def settle(history: Sequence[Operation], witness: Witness) -> list[Operation]:
-    """The history with unknown writes done at their revision, or absent; the input stays as it is.
+    """Returns a copy of the history in which unknown writes are completed or removed.
 
-    A settled write is answered as the model says it would have been, and returns by the time
-    that somebody knew of its revision. Compactions and grants leave no trace in the log and stay
-    unknown; a revocation without a trace had no keys to delete and counts as absent. Expiries of
-    leases with keys are added as revocations by `SYSTEM`.
+    A completed write gets the model's response and returns when a client first observed its
+    revision. Compactions and grants leave no trace in the log and remain unknown. A revocation
+    without a trace deleted no keys and is removed. Expiries of leases with keys are added as
+    revocations by `SYSTEM`.
     """
     return _Settling(history, witness).run()
 
@@ -60,13 +60,14 @@ class _Settling:
         self.earliest = _earliest_calls(history)
         self.last_use = self._last_uses_of_leases()
         self.before: dict[int, model.Store] = {}
-        """The store before each revision that has to be explained."""
+        """The store before each unexplained revision."""
         self.candidates: dict[int, list[int]] = {}
-        """For each of them positions in `open`."""
+        """For each unexplained revision, the indexes in `open` of writes that could have created
+        it."""
         self.author: dict[int, int] = {}
-        """Position in `open` → the revision that it made."""
+        """Maps an index in `open` to the revision that the write created."""
         self.system: dict[int, Operation] = {}
-        """Expiries that nobody asked for."""
+        """Lease expiries by revision."""
 
     def run(self) -> list[Operation]:
         for revision, state, events, after in self._unclaimed():
@@ -79,23 +80,24 @@ class _Settling:
         return [*kept, *done, *self.traceless]
 
     def _unclaimed(self) -> Iterator[tuple[int, model.Store, Sequence[Event], model.Store]]:
-        """The revisions that no answered request made, with the store before and after."""
+        """Yields the revisions that no acknowledged request created, with the store before and
+        after."""
         requests = [op.request for op in self.history]
         leases = frozenset(one.lease_id for one in requests if isinstance(one, LeaseGrant))
         state = model.empty()._replace(leases=leases | frozenset(self.last_use))
         for revision, events in self.witness:
             if state.revision != revision - 1:
-                return  # the log has a hole, which its own check reports
+                return  # a separate check reports gaps in the log
             after = _advanced(state, events)
             if revision not in self.claimed and not self._revoked_by_answer(revision, after, state):
                 yield revision, state, events, after
             state = after
 
     def _revoked_by_answer(self, revision: int, after: model.Store, state: model.Store) -> bool:
-        """Whether a revocation that was answered did this.
+        """Returns whether an acknowledged revocation created this revision.
 
-        Its answer names the revision also if there was nothing left to delete: one that was
-        called when the revision was known already has not made it.
+        A revocation also returns the current revision if it deleted nothing, so one that was called
+        after the revision was observed did not create it.
         """
         return any(
             op.call < self.latest[revision] and _effect(state, op.request) == after.head.changes
@@ -105,12 +107,12 @@ class _Settling:
     def _find_candidates(
         self, revision: int, state: model.Store, events: Sequence[Event], after: model.Store
     ) -> None:
-        """Notes who can have made this revision, the likeliest first.
+        """Records the operations that could have created this revision, most likely first.
 
-        Revocations and expiries come first: a lease that ends can do only this, while an unknown
-        delete may be needed for another revision. Of the others the one that was called last:
-        whoever was called in time for this revision is so for every later one, and the shorter
-        the span of an operation, the less the search has to try.
+        Revocations and expiries come first, because they can explain only this revision, whereas an
+        unknown delete may be needed for another one. The rest are ordered by latest call: an
+        operation that was called in time for this revision is also in time for later ones, and
+        shorter intervals reduce the search.
         """
         self.before[revision] = state
         deadline = self._deadline(revision)
@@ -133,15 +135,19 @@ class _Settling:
         ]
 
     def _ends_a_living_lease(self, request: Request, revision: int) -> bool:
-        """Whether this revokes a lease that is seen alive at the revision or later."""
+        """Returns whether the request revokes a lease that still exists at this revision or
+        later."""
         return (
             isinstance(request, LeaseRevoke) and self.last_use.get(request.lease_id, 0) >= revision
         )
 
     def _assign(self, revision: int, tried: set[int]) -> bool:
-        """Finds an author, if need be by giving another revision another one (an augmenting path:
-        two deletes of a key look the same, and only one of them may be the sole candidate
-        elsewhere)."""
+        """Assigns a write to a revision, reassigning other revisions along an augmenting path if
+        needed.
+
+        For example, two deletes of a key look the same, but one may be the only candidate for
+        another revision.
+        """
         for at in self.candidates[revision]:
             if at not in self.author:
                 self.author[at] = revision
@@ -161,8 +167,8 @@ class _Settling:
         return replace(op, outcome=Outcome.OK, response=answer, ret=ret)
 
     def _last_uses_of_leases(self) -> dict[int, int]:
-        """For each lease the last revision at which it surely lived: a key was attached to it, or
-        a client ended it."""
+        """Maps each lease to the last revision at which a key was attached or a client revoked
+        it."""
         last = {
             event.kv.lease: revision
             for revision, events in self.witness
@@ -176,12 +182,12 @@ class _Settling:
         return last
 
     def _deadline(self, revision: int) -> float:
-        """When somebody knew of this revision at the latest: by then it had been made."""
+        """Returns the time at which a client first observed this revision or a later one."""
         return self.latest[min(revision, len(self.latest) - 1)]
 
     def _birth(self, revision: int) -> int:
-        """When the revision can have been made at the earliest: what made the ones before it had
-        been called."""
+        """Returns the earliest time of this revision: after the writes of all earlier ones were
+        called."""
         return self.earliest[min(revision, len(self.earliest)) - 1]
 
 
@@ -194,7 +200,8 @@ def _claimed(history: Sequence[Operation]) -> frozenset[int]:
 
 
 def _latest_returns(history: Sequence[Operation]) -> list[float]:
-    """By revision: the first return of an answer that holds this revision or a later one."""
+    """Returns, by revision, the earliest return time of a response with that revision or a later
+    one."""
     answered = [op for op in history if op.outcome is Outcome.OK and op.ret is not None]
     last = max((op.response.revision for op in answered), default=1)
     latest = [inf] * (last + 2)
@@ -207,8 +214,11 @@ def _latest_returns(history: Sequence[Operation]) -> list[float]:
 
 
 def _earliest_calls(history: Sequence[Operation]) -> list[int]:
-    """By revision: the last call of an answered write that made this revision or an earlier one;
-    the first call of all where there is none."""
+    """Returns, by revision, the latest call time of an acknowledged write at or below that
+    revision.
+
+    Defaults to the first call time of the history.
+    """
     first = min((op.call for op in history), default=0)
     answered = [op for op in history if op.outcome is Outcome.OK]
     last = max((op.response.revision for op in answered), default=1)
@@ -223,7 +233,7 @@ def _earliest_calls(history: Sequence[Operation]) -> list[int]:
 
 
 def _advanced(state: model.Store, events: Sequence[Event]) -> model.Store:
-    """The store after these events, by what they say."""
+    """Returns the store after applying these events."""
     keys: dict[bytes, KV] = dict(state.head.keys)
     for event in events:
         if event.kind == "put":
@@ -234,13 +244,13 @@ def _advanced(state: model.Store, events: Sequence[Event]) -> model.Store:
 
 
 def _effect(state: model.Store, request: Request) -> tuple[KV, ...]:
-    """What the request would write in this state."""
+    """Returns the changes that the request would make in this state."""
     after, _ = model.apply(state, request)
     return after.head.changes if after.head is not state.head else ()
 
 
 def _may_write(request: Request, events: Sequence[Event]) -> bool:
-    """A quick no for most candidates: a put makes one event, of its own key and value."""
+    """Cheaply rules out most candidates: a put produces one event with its own key and value."""
     if not isinstance(request, Put):
         return isinstance(request, Txn) or all(event.kind == "delete" for event in events)
     kv = events[0].kv
@@ -248,7 +258,8 @@ def _may_write(request: Request, events: Sequence[Event]) -> bool:
 
 
 def _expired(events: Sequence[Event], state: model.Store) -> int | None:
-    """The lease whose end these events look like: the deletion of exactly its keys, in order."""
+    """Returns the lease whose expiry would produce these events: deletes of all its keys, in
+    order."""
     if any(event.kind == "put" for event in events):
         return None
     names = [event.kv.key for event in events]

@@ -1,4 +1,4 @@
-"""The two checkers, and trying every order, agree on small random histories, legal and spoilt."""
+"""Tests that both checkers and a brute-force search agree on small valid and mutated histories."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SEEDS = st.integers(0, 2**32)
 
 
 def history_of(seed: int, operations: int) -> list[Operation]:
-    """A settled history without requests that stay unknown: both checkers decide it exactly."""
+    """Returns a history without unknown outcomes, which both checkers can decide."""
     prng = Prng(seed)
     profile = Profile(
         clients=prng.between(2, 5),
@@ -38,11 +38,11 @@ def history_of(seed: int, operations: int) -> list[Operation]:
     return [op for op in settled if op.outcome is not Outcome.UNKNOWN]
 
 
-# ------------------------------------------------------------------------------------- spoiling
+# ---- Mutation ----
 
 
 def spoil(history: list[Operation], prng: Prng) -> None:
-    """One small change anywhere, which may well leave the history legal."""
+    """Makes one small random change, which may leave the history legal."""
     answered = [i for i, op in enumerate(history) if op.outcome is Outcome.OK]
     if not answered:
         return
@@ -74,7 +74,7 @@ def verdicts(history: Sequence[Operation]) -> tuple[Verdict, Verdict]:
 
 @settings(max_examples=150, derandomize=True, deadline=None, database=None)
 @given(SEEDS, st.integers(1, 25), st.integers(0, 3))
-def test_the_checkers_agree(seed: int, operations: int, changes: int) -> None:
+def test_checkers_agree(seed: int, operations: int, changes: int) -> None:
     history = history_of(seed, operations)
     prng = Prng(seed).fork("spoil")
     for _ in range(changes):
@@ -86,7 +86,7 @@ def test_the_checkers_agree(seed: int, operations: int, changes: int) -> None:
 
 
 @pytest.mark.nightly
-def test_the_checkers_agree_on_many() -> None:
+def test_checkers_agree_on_many_histories() -> None:
     legal = spoilt = 0
     for seed in range(3000):
         history = history_of(seed, 5 + seed % 20)
@@ -101,11 +101,11 @@ def test_the_checkers_agree_on_many() -> None:
     assert min(legal, spoilt) > 750
 
 
-# --------------------------------------------------------------------------- trying every order
+# ---- Brute force ----
 
 
 def some_order(model: wgl.Model[Any], items: list[wgl.Item]) -> bool:
-    """Whether any order explains the items; tries them all, with no memo and no cleverness."""
+    """Returns whether any order explains the items, by trying all orders without memoization."""
 
     def explained(state: object, left: list[wgl.Item]) -> bool:
         must = [one for one in left if one.op.outcome is not Outcome.UNKNOWN]
@@ -131,9 +131,7 @@ def some_order(model: wgl.Model[Any], items: list[wgl.Item]) -> bool:
     suppress_health_check=[HealthCheck.too_slow],
 )
 @given(SEEDS, st.integers(1, 9), st.integers(0, 2))
-def test_the_search_finds_an_order_exactly_if_there_is_one(
-    seed: int, operations: int, changes: int
-) -> None:
+def test_search_agrees_with_brute_force(seed: int, operations: int, changes: int) -> None:
     prng = Prng(seed)
     profile = Profile(
         clients=3, operations=operations, keys=1, unknown=300, expiring=0, pause_max=2
@@ -147,8 +145,7 @@ def test_the_search_finds_an_order_exactly_if_there_is_one(
     assert found is some_order(model, items)
 
 
-def test_spoiling_spoils() -> None:
-    """Both verdicts occur among what the agreement is tested on."""
+def test_mutation_produces_both_verdicts() -> None:
     seen = set()
     for seed in range(40):
         history = history_of(seed, 15)
@@ -157,7 +154,7 @@ def test_spoiling_spoils() -> None:
     assert seen == {Verdict.LEGAL, Verdict.ILLEGAL}
 
 
-def test_an_answer_of_another_kind_is_no_crash() -> None:
+def test_response_of_wrong_type_is_illegal() -> None:
     history = history_of(3, 20)
     for op in history:
         if op.outcome is Outcome.OK:

@@ -1,4 +1,4 @@
-"""The judge of a whole run: its rules, its log check, and the counter-example it prints."""
+"""Tests for checking a whole run: preconditions, the event log and the printed counterexample."""
 
 from __future__ import annotations
 
@@ -35,42 +35,42 @@ def history() -> list[Operation]:
     ]
 
 
-def test_a_legal_run() -> None:
+def test_legal_run_passes() -> None:
     judgement = judge([Operation(3, 5, Put(b"z", b"")), *history()], [], LOG)
     judgement.demand()
-    assert (judgement.legal, str(judgement)) == (True, "all is well")
+    assert (judgement.legal, str(judgement)) == (True, "no violations")
     assert (judgement.operations, judgement.unknown, judgement.watches) == (3, 1, 0)
 
 
-def test_two_requests_in_flight() -> None:
+def test_two_requests_in_flight_are_reported() -> None:
     ops = history()
     ops[1].client, ops[1].call = 1, 15
     assert "a client had two requests in flight" in str(judge(ops, [], LOG))
 
 
-def test_a_client_that_never_heard_may_go_on() -> None:
+def test_client_may_continue_after_an_unknown_outcome() -> None:
     ops = [Operation(2, 5, Range(b"a")), *history()]
     assert judge(ops, [], LOG).legal
 
 
-def test_the_record_must_go_on_to_the_end() -> None:
+def test_incomplete_record_is_reported() -> None:
     last = Operation(3, 50, Range(b"a"), 60, Outcome.REFUSED, error="no leader")
     assert "nothing was recorded" in str(judge([], [], []))
     assert "nothing succeeded" in str(judge([last], [], []))
-    # A whole log shows what the last state was; without one only a successful request does.
+    # A complete log reveals the final state. Without one, the last request must succeed.
     assert judge([*history(), last], [], LOG).legal
     assert "the last operation did not succeed" in str(judge([*history(), last]))
     assert judge(history()).legal
 
 
-def test_without_a_log_the_search_settles_what_is_unknown() -> None:
+def test_search_resolves_unknown_outcomes_without_a_log() -> None:
     unheard = [Operation(5, 1, Put(b"a", b"1")), history()[1]]
     judge(unheard).demand()
     stale = Operation(3, 50, Range(b"a"), 60, Outcome.OK, Response(1))
     assert "by search: illegal" in str(judge([*unheard, stale]))
 
 
-def test_a_refused_write_that_took_effect() -> None:
+def test_rejected_write_that_took_effect_is_illegal() -> None:
     refused = replace(history()[0], outcome=Outcome.REFUSED, error="no leader", response=None)
     judge([replace(refused, outcome=Outcome.UNKNOWN, ret=None), history()[1]], [], LOG).demand()
     assert not judge([refused, history()[1]], [], LOG).legal
@@ -79,19 +79,19 @@ def test_a_refused_write_that_took_effect() -> None:
 @pytest.mark.parametrize(
     ("log", "words"),
     [
-        ([], "revision 2 is nothing in the event log"),
+        ([], "revision 2 is missing in the event log"),
         ([(2, (Event("put", replace(FIRST, value=b"2")),))], "revision 2 is (Event("),
-        ([*LOG, (3, (Event("put", KV(b"b", b"", 3, 3, 1)),))], "the requests made nothing"),
-        ([(3, (Event("put", replace(FIRST, mod=3)),))], "has revision 3 where 2 must follow"),
+        ([*LOG, (3, (Event("put", KV(b"b", b"", 3, 3, 1)),))], "the requests produced nothing"),
+        ([(3, (Event("put", replace(FIRST, mod=3)),))], "has revision 3 instead of 2"),
     ],
 )
-def test_a_log_that_is_not_what_the_answers_make(
+def test_log_that_differs_from_responses_is_reported(
     log: list[tuple[int, tuple[Event, ...]]], words: str
 ) -> None:
     assert words in str(judge(history(), [], log))
 
 
-def test_a_log_need_not_hold_previous_pairs() -> None:
+def test_log_may_omit_previous_values() -> None:
     recorded = generate.plan(Prng(3)).carry_out()
     bare = [
         (revision, tuple(replace(event, prev=None) for event in events))
@@ -100,9 +100,9 @@ def test_a_log_need_not_hold_previous_pairs() -> None:
     judge(recorded.history, [], bare).demand()
 
 
-def test_a_watch_that_broke_a_promise_is_named() -> None:
+def test_watch_violation_names_the_guarantee() -> None:
     record = WatchRecord(7, b"a", TO_THE_END, 2, responses=[WatchResponse(0, 2, progress=True)])
-    problem = "the mark of 2 came before the put of a at revision 2"
+    problem = "progress notification 2 arrived before the put of a at revision 2"
     assert judge(history(), [record], LOG).problems == [
         f"bookmarkable: client 7, watch of a from 2: {problem}"
     ]
@@ -123,7 +123,7 @@ and the last one shown has no place after the others
 """.strip()
 
 
-def test_the_counter_example_is_a_short_table() -> None:
+def test_counterexample_is_a_short_table() -> None:
     ops = history()
     ops.append(Operation(1, 50, Range(b"a"), 60, Outcome.OK, Response(1)))
     ops.append(Operation(1, 70, Range(b"a"), 80, Outcome.OK, Response(2, (FIRST,), 1)))
@@ -133,14 +133,14 @@ def test_the_counter_example_is_a_short_table() -> None:
         judgement.demand()
 
 
-def test_a_search_that_was_given_up_is_not_a_pass() -> None:
+def test_inconclusive_search_fails() -> None:
     judgement = judge(history(), [], LOG, states_max=1)
     assert judgement.undecided
     with pytest.raises(AssertionError, match="given up"):
         judgement.demand()
 
 
-def test_checkers_that_do_not_agree_are_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disagreement_between_checkers_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     recorded = plant("phantom", generate.plan(Prng(1)), Prng(1))
     monkeypatch.setattr(wgl, "check", lambda *_: LEGAL)
     assert "the two checkers disagree" in judge(recorded.history, [], recorded.witness).problems

@@ -1,4 +1,4 @@
-"""The model against statements of the API document, one by one."""
+"""Tests the reference model against etcd's API documentation."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def answer(store: Store, request: Request) -> Response | Refusal:
     return apply(store, request)[1]
 
 
-def test_an_empty_store_is_at_revision_1_and_its_first_write_makes_2() -> None:
+def test_empty_store_has_revision_1_and_first_write_has_2() -> None:
     assert answer(empty(), Range(b"a")) == Response(1)
     assert answer(empty(), Put(b"a", b"1")) == Response(2)
 
@@ -60,7 +60,7 @@ def test_versions_count_the_puts_of_one_generation() -> None:
     assert answer(store, Range(b"a")) == Response(4, (KV(b"a", b"2", 4, 4, 1),), 1)
 
 
-def test_what_changes_nothing_makes_no_revision() -> None:
+def test_no_op_creates_no_revision() -> None:
     store = after(Put(b"a", b"1"))
     for request in (Delete(b"x"), Txn((Compare(b"a", "version", "=", 9),), (Put(b"a", b""),))):
         changed, given = apply(store, request)
@@ -69,7 +69,7 @@ def test_what_changes_nothing_makes_no_revision() -> None:
         assert given.revision == 2
 
 
-def test_a_range_ends_before_its_end_and_counts_beyond_its_limit() -> None:
+def test_range_end_is_exclusive_and_count_ignores_limit() -> None:
     store = after(Put(b"a", b""), Put(b"b", b""), Put(b"c", b""))
     found = answer(store, Range(b"a", b"c", limit=1))
     assert isinstance(found, Response)
@@ -78,14 +78,14 @@ def test_a_range_ends_before_its_end_and_counts_beyond_its_limit() -> None:
     assert answer(store, Range(b"c", b"a")) == Response(4)
 
 
-def test_the_past_is_read_at_its_revision_under_the_present_header() -> None:
+def test_historical_read_has_the_current_header() -> None:
     store = after(Put(b"a", b"1"), Put(b"a", b"2"), Delete(b"a"))
     assert answer(store, Range(b"a", revision=2)) == Response(4, (A,), 1)
     assert answer(store, Range(b"a", revision=4)) == Response(4)
     assert answer(store, Range(b"a", revision=5)) == Refusal(FUTURE)
 
 
-def test_every_past_revision_is_found() -> None:
+def test_every_historical_revision_is_readable() -> None:
     store = after(*(Put(b"a", b"%d" % i) for i in range(100)))
     for revision in range(2, 102):
         found = answer(store, Range(b"a", revision=revision))
@@ -103,7 +103,7 @@ def test_compaction() -> None:
     assert answer(empty(), Compact(0)) == Response(1)
 
 
-def test_operations_of_a_transaction_see_the_ones_before_and_share_a_revision() -> None:
+def test_txn_operations_see_earlier_ones_and_share_a_revision() -> None:
     txn = Txn((), (Range(b"a"), Put(b"a", b"1"), Range(b"a"), Put(b"b", b"2"), Delete(b"a")))
     store, given = apply(empty(), txn)
     assert given == Response(
@@ -114,14 +114,14 @@ def test_operations_of_a_transaction_see_the_ones_before_and_share_a_revision() 
     assert [event.kv.key for event in store.head.events()] == [b"a", b"b", b"a"]
 
 
-def test_a_past_read_in_a_transaction_does_not_see_its_writes() -> None:
+def test_historical_read_in_txn_does_not_see_its_writes() -> None:
     store = after(Put(b"a", b"0"))
     _, given = apply(store, Txn((), (Put(b"a", b"1"), Range(b"a", revision=2))))
     assert isinstance(given, Response)
     assert given.parts[1].kvs == (KV(b"a", b"0", 2, 2, 1),)
 
 
-def test_guards_of_nested_transactions_see_the_state_before_all() -> None:
+def test_nested_compares_see_the_state_before_the_txn() -> None:
     nested = Txn((Compare(b"a", "create", "=", 0),), (Put(b"b", b""),), (Put(b"c", b""),))
     store = after(Txn((), (Put(b"a", b""), nested)))
     assert sorted(store.head.keys) == [b"a", b"b"]
@@ -142,7 +142,7 @@ def test_guards_of_nested_transactions_see_the_state_before_all() -> None:
         (Compare(b"x", "value", "=", b""), False),
     ],
 )
-def test_guards(compare: Compare, expected: bool) -> None:
+def test_compares(compare: Compare, expected: bool) -> None:
     given = answer(after(Put(b"a", b"1")), Txn((compare,)))
     assert given == Response(2, succeeded=expected)
 
@@ -156,7 +156,7 @@ def test_guards(compare: Compare, expected: bool) -> None:
         (Txn((), (Put(b"b", b"", lease=7),)), LEASE_NOT_FOUND),
     ],
 )
-def test_one_bad_operation_of_the_taken_branch_rejects_all(bad: Put | Range, error: str) -> None:
+def test_invalid_operation_in_chosen_branch_rejects_the_txn(bad: Put | Range, error: str) -> None:
     store = after(Put(b"a", b"1"), Compact(2))
     changed, given = apply(store, Txn((), (Put(b"c", b""), bad)))
     assert (changed, given) == (store, Refusal(error))
@@ -164,7 +164,7 @@ def test_one_bad_operation_of_the_taken_branch_rejects_all(bad: Put | Range, err
     assert isinstance(given, Response)
 
 
-def test_a_revoked_lease_takes_its_keys_along_in_one_revision() -> None:
+def test_lease_revocation_deletes_its_keys_in_one_revision() -> None:
     store = after(LeaseGrant(7, 5), Put(b"b", b"", 7), Put(b"a", b"", 7), Put(b"c", b"", 7))
     store, _ = apply(store, Put(b"c", b"kept"))
     store, given = apply(store, LeaseRevoke(7))
@@ -177,12 +177,12 @@ def test_a_revoked_lease_takes_its_keys_along_in_one_revision() -> None:
 def test_a_lease_is_granted_again_only_without_keys() -> None:
     store = after(LeaseGrant(7, 5), Put(b"a", b"", 7))
     assert answer(store, LeaseGrant(7, 5)) == Refusal(LEASE_EXISTS)
-    # Without keys it may have lapsed unseen.
+    # A lease without keys may have expired unobserved.
     assert answer(after(LeaseGrant(7, 5)), LeaseGrant(7, 5)) == Response(1)
     assert answer(after(LeaseGrant(7, 5)), LeaseRevoke(7)) == Response(1)
 
 
-def test_the_log_holds_what_a_watch_of_everything_sees() -> None:
+def test_log_contains_all_watch_events() -> None:
     store = after(Put(b"a", b"1"), Range(b"a"), Txn((), (Delete(b"a"), Put(b"b", b"2"))))
     assert log_of(store) == [
         (2, (Event("put", A),)),
@@ -190,7 +190,7 @@ def test_the_log_holds_what_a_watch_of_everything_sees() -> None:
     ]
 
 
-def test_equal_histories_make_equal_stores_and_others_do_not() -> None:
+def test_stores_are_equal_only_for_equal_histories() -> None:
     store = after(Put(b"a", b"1"))
     one, _ = apply(store, Put(b"b", b"1"))
     two, _ = apply(store, Put(b"b", b"2"))
@@ -201,7 +201,7 @@ def test_equal_histories_make_equal_stores_and_others_do_not() -> None:
     assert one != two
 
 
-def test_a_part_need_not_tell_its_revision() -> None:
+def test_nested_response_may_omit_its_revision() -> None:
     expected = Response(5, succeeded=True, parts=(Response(5, deleted=1),))
     assert agrees(expected, Response(5, succeeded=True, parts=(Response(0, deleted=1),)))
     assert not agrees(expected, Response(5, succeeded=True, parts=(Response(4, deleted=1),)))

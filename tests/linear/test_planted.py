@@ -1,4 +1,4 @@
-"""Both checkers accept legal histories and catch every planted fault of six kinds."""
+"""Tests that both checkers accept legal histories and detect all six kinds of injected fault."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CAMPAIGN = 400
 
 
 def profile(seed: int) -> Profile:
-    """Sizes and chances vary with the seed."""
+    """Returns history parameters that vary with the seed."""
     prng = Prng(seed).fork("profile")
     return Profile(
         clients=prng.between(2, 8),
@@ -59,7 +59,7 @@ def catch_planted(kind: str, wanted: int) -> None:
     caught = seed = 0
     while caught + len(missed) < wanted:
         seed += 1
-        assert seed < 2 * wanted, f"few runs have a place for a {kind}"
+        assert seed < 2 * wanted, f"too few runs allow injecting a {kind}"
         prng = Prng(seed).fork(kind)
         try:
             recorded = plant(kind, run_of(seed), prng)
@@ -79,7 +79,7 @@ def test_clean_histories_are_accepted() -> None:
 
 
 @pytest.mark.parametrize("kind", PLANTERS)
-def test_planted_faults_are_caught(kind: str) -> None:
+def test_injected_faults_are_detected(kind: str) -> None:
     catch_planted(kind, SMOKE)
 
 
@@ -90,12 +90,11 @@ def test_many_clean_histories_are_accepted() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("kind", PLANTERS)
-def test_many_planted_faults_are_caught(kind: str) -> None:
+def test_many_injected_faults_are_detected(kind: str) -> None:
     catch_planted(kind, CAMPAIGN)
 
 
-def test_the_generated_requests_have_every_outcome() -> None:
-    """A kind of request that never succeeds, or never fails, would prove nothing."""
+def test_generator_produces_every_outcome_for_every_request_type() -> None:
     seen: Counter[tuple[str, str]] = Counter()
     for seed in range(100):
         for op in run_of(seed).carry_out().history:
@@ -115,25 +114,25 @@ def test_the_same_seed_gives_the_same_history() -> None:
     assert run_of(7).carry_out() != run_of(8).carry_out()
 
 
-def test_without_a_log_the_search_alone_decides() -> None:
+def test_only_the_search_is_conclusive_without_a_log() -> None:
     undecided = 0
     for seed in range(SMOKE):
-        lasting = replace(profile(seed), expiring=0)  # an expiry shows in the log only
+        lasting = replace(profile(seed), expiring=0)  # expiries are visible only in the log
         recorded = generate.plan(Prng(seed), lasting).carry_out()
         assert wgl.check(StoreModel(), recorded.history).legal
         by_revision = revision_check.check(recorded.history).verdict
         assert by_revision is not Verdict.ILLEGAL
         undecided += by_revision is Verdict.INCONCLUSIVE
-    assert undecided  # or the histories held no write of unknown outcome
+    assert undecided  # otherwise no history had a write with an unknown outcome
 
 
-def test_a_long_history_is_judged_in_a_moment() -> None:
+def test_long_history_is_checked() -> None:
     long = Profile(clients=10, operations=2000, keys=8, unknown=30)
     recorded = generate.plan(Prng(1), long).carry_out()
     assert verdicts(recorded) == (Verdict.LEGAL, Verdict.LEGAL)
 
 
-def test_the_bound_of_the_search_is_kept() -> None:
+def test_search_stops_at_its_state_limit() -> None:
     recorded = run_of(1).carry_out()
     settled = settle(recorded.history, recorded.witness)
     finding = wgl.check(StoreModel(), settled, states_max=5)

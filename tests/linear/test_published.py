@@ -1,4 +1,4 @@
-"""The search agrees with every published verdict: 102 register and 6 key-value histories."""
+"""Tests the search against the published verdicts of 102 register and 6 key-value histories."""
 
 from __future__ import annotations
 
@@ -38,28 +38,28 @@ def judge_texts(names: slice) -> None:
     assert disagreements(verdicts, published.text_history, TextMapModel()) == []
 
 
-def test_the_published_verdicts_are_all_there() -> None:
+def test_all_published_verdicts_are_present() -> None:
     registers, texts = published.register_verdicts(), published.text_verdicts()
     assert (len(registers), sum(registers.values())) == (102, 23)
     assert (len(texts), sum(texts.values())) == (6, 3)
 
 
-def test_some_histories_are_judged_as_published() -> None:
+def test_sample_histories_match_published_verdicts() -> None:
     judge_registers(slice(10, 40))
     judge_texts(slice(4))
 
 
 @pytest.mark.nightly
-def test_every_register_history_is_judged_as_published() -> None:
+def test_register_histories_match_published_verdicts() -> None:
     judge_registers(slice(None))
 
 
 @pytest.mark.nightly
-def test_every_text_map_history_is_judged_as_published() -> None:
+def test_key_value_histories_match_published_verdicts() -> None:
     judge_texts(slice(None))
 
 
 @pytest.mark.parametrize(("name", "count"), [("etcd_000.log", 85), ("c01-ok.txt", 58)])
-def test_no_operation_of_a_history_is_lost_in_reading(name: str, count: int) -> None:
+def test_parser_reads_every_operation(name: str, count: int) -> None:
     read = published.register_history if name.endswith(".log") else published.text_history
     assert len(read(name)) == count

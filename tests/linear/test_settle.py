@@ -1,4 +1,4 @@
-"""Unknown outcomes are decided from the event log: done at a revision, absent, or the system's."""
+"""Tests for resolving unknown outcomes and lease expiries from the event log."""
 
 from __future__ import annotations
 
@@ -45,55 +45,56 @@ def unknown(call: int, request: Request) -> Operation:
 PUT_A, PUT_B = Put(b"a", b"1"), Put(b"b", b"1")
 
 
-def test_a_write_in_the_log_was_done_by_the_time_somebody_knew() -> None:
+def test_logged_write_returns_when_its_revision_is_first_observed() -> None:
     seen = ok(50, 60, Range(b"x"), Response(3))
     lost = unknown(5, PUT_A)
     settled = settle([ok(20, 30, PUT_B, Response(3)), lost, seen], log_of(PUT_A, PUT_B))
     done = replace(lost, outcome=Outcome.OK, response=Response(2), ret=30)
     assert settled[2:] == [done]
-    assert lost.outcome is Outcome.UNKNOWN  # the record itself stays
+    assert lost.outcome is Outcome.UNKNOWN  # the input is not modified
 
 
-def test_a_write_not_in_the_log_is_absent() -> None:
+def test_write_missing_from_the_log_is_removed() -> None:
     put = ok(20, 30, PUT_B, Response(2))
     assert settle([unknown(5, PUT_A), put], log_of(PUT_B)) == [put]
 
 
-def test_a_read_and_a_failed_transaction_are_absent() -> None:
+def test_unknown_read_and_no_op_txn_are_removed() -> None:
     assert settle([unknown(5, Range(b"a")), unknown(6, Txn())], []) == []
 
 
-def test_what_leaves_no_trace_stays_unknown() -> None:
+def test_compaction_and_grant_remain_unknown() -> None:
     silent = [unknown(5, Compact(1)), unknown(6, LeaseGrant(7, 5))]
     assert settle(silent, []) == silent
 
 
-def test_a_write_that_nobody_saw_has_no_return() -> None:
+def test_unobserved_write_has_no_return_time() -> None:
     (done,) = settle([unknown(5, PUT_A)], log_of(PUT_A))
     assert (done.outcome, done.response, done.ret) == (Outcome.OK, Response(2), None)
 
 
-def test_a_write_called_after_its_revision_was_seen_is_not_its_author() -> None:
+def test_write_called_after_a_revision_was_observed_is_not_matched() -> None:
     seen = ok(1, 2, Range(b"a"), Response(2, (KV(b"a", b"1", 2, 2, 1),), 1))
     assert settle([seen, unknown(5, PUT_A)], log_of(PUT_A)) == [seen]
 
 
-def test_each_write_is_done_once_the_last_called_first() -> None:
+def test_each_write_is_matched_once_latest_call_first() -> None:
     history = [unknown(5, Delete(b"a")), unknown(6, Delete(b"a")), ok(1, 2, PUT_A, Response(2))]
     witness = log_of(PUT_A, Delete(b"a"), PUT_A, Delete(b"a"), PUT_A, Delete(b"a"))
     done = settle(history, witness)[1:]
     assert [(op.call, op.response.revision) for op in done] == [(6, 3), (5, 5)]
 
 
-def test_who_is_needed_elsewhere_is_not_taken_for_what_another_can_have_done() -> None:
-    """Both may have deleted the key; only the transaction can have made the last revision."""
+def test_matching_reserves_the_only_candidate_of_another_revision() -> None:
+    """Either request could have deleted the key, but only the transaction explains the last
+    revision."""
     create = Txn((Compare(b"a", "create", "=", 0),), (Put(b"a", b"2"),), (Delete(b"a"),))
     history = [unknown(5, Delete(b"a")), unknown(6, create), ok(1, 2, PUT_A, Response(2))]
     done = settle(history, log_of(PUT_A, Delete(b"a"), Put(b"a", b"2")))[1:]
     assert {op.call: op.response.revision for op in done} == {5: 3, 6: 4}
 
 
-def test_a_transaction_of_unknown_outcome_is_answered_as_it_would_have_been() -> None:
+def test_unknown_txn_gets_the_model_response() -> None:
     txn = Txn((), (PUT_A, Range(b"a")))
     (done,) = settle([unknown(5, txn)], log_of(txn))
     pair = KV(b"a", b"1", 2, 2, 1)
@@ -108,7 +109,7 @@ LEASE = [
 EXPIRED = log_of(LeaseGrant(7, 5), Put(b"a", b"1", 7), LeaseRevoke(7))
 
 
-def test_an_expiry_is_an_operation_of_the_system() -> None:
+def test_expiry_becomes_a_system_revocation() -> None:
     seen = ok(9, 10, Range(b"a"), Response(3))
     settled = settle([*LEASE, seen], EXPIRED)
     expiry = Operation(SYSTEM, 3, LeaseRevoke(7), 10, Outcome.OK, Response(3))
@@ -116,18 +117,18 @@ def test_an_expiry_is_an_operation_of_the_system() -> None:
     assert revision_check.check(settled).legal
 
 
-def test_a_revocation_that_was_not_heard_is_its_clients() -> None:
+def test_unknown_revocation_is_attributed_to_its_client() -> None:
     lost = unknown(5, LeaseRevoke(7))
     (done,) = settle([*LEASE, lost], EXPIRED)[2:]
     assert (done.client, done.response) == (5, Response(3))
 
 
-def test_an_answered_revocation_needs_no_other_author() -> None:
+def test_acknowledged_revocation_explains_its_revision() -> None:
     revoked = ok(5, 6, LeaseRevoke(7), Response(3))
     assert settle([*LEASE, revoked], EXPIRED) == [*LEASE, revoked]
 
 
-def test_a_revocation_that_came_later_and_found_nothing_is_not_the_author() -> None:
+def test_later_no_op_revocation_is_not_matched() -> None:
     granted, put = LeaseGrant(7, 5), Put(b"a", b"1", 7)
     lost = unknown(25, Delete(b"a"))
     history = [
@@ -148,14 +149,14 @@ def test_a_lease_that_is_used_later_has_not_expired() -> None:
     lost, put = unknown(5, Delete(b"a")), ok(7, 8, later, Response(4))
     (done,) = settle([*LEASE, lost, put], witness)[3:]
     assert (done.request, done.response.revision) == (Delete(b"a"), 3)
-    # Nor did it end by a revocation, though that would have deleted the same.
+    # A revocation would have deleted the same key, but is ruled out for the same reason.
     revocation = unknown(6, LeaseRevoke(7))
     settled = settle([*LEASE, lost, revocation, put], witness)
     assert settled[3:] == [done]
     assert revision_check.check(settled).legal
 
 
-def test_a_revision_that_nobody_asked_for_stays_a_gap() -> None:
+def test_unrequested_revision_remains_a_gap() -> None:
     stray: Witness = [(2, (Event("put", KV(b"a", b"?", 2, 2, 1)),))]
     seen = ok(5, 6, Range(b"x"), Response(2))
     settled = settle([unknown(1, PUT_A), seen], stray)
@@ -163,7 +164,7 @@ def test_a_revision_that_nobody_asked_for_stays_a_gap() -> None:
     assert not revision_check.check(settled).legal
 
 
-def test_settled_histories_of_random_runs_hold_what_really_happened() -> None:
+def test_resolved_random_histories_reproduce_the_event_log() -> None:
     for seed in range(60):
         profile = Profile(unknown=300, expiring=50)
         plan = generate.plan(Prng(seed), profile)

@@ -1,4 +1,4 @@
-"""Every promise of a watch, broken on purpose: the check of that name must say so."""
+"""Violates each watch guarantee and tests that the corresponding check reports it."""
 
 from __future__ import annotations
 
@@ -99,20 +99,20 @@ BROKEN: list[tuple[str, Callable[[Responses], None]]] = [
 ]  # fmt: skip
 
 
-def test_a_watch_that_kept_its_promises() -> None:
+def test_correct_watch_passes() -> None:
     assert list(faults([record()], LOG)) == []
     for name, check in CHECKS.items():
         assert list(check(record(), LOG)) == [], name
 
 
 @pytest.mark.parametrize(("name", "change"), BROKEN)
-def test_the_check_names_what_was_broken(name: str, change: Callable[[Responses], None]) -> None:
+def test_violation_is_reported_by_its_check(name: str, change: Callable[[Responses], None]) -> None:
     broken = record()
     change(broken.responses)
     assert list(CHECKS[name](broken, LOG)), name
 
 
-def test_filters_and_ranges_are_kept() -> None:
+def test_filters_and_ranges_are_checked() -> None:
     narrow = replace(record(), key=b"a", end=None)
     assert list(CHECKS["filters"](narrow, LOG))
     no_puts = replace(record(), filters=frozenset({"put"}))
@@ -122,7 +122,7 @@ def test_filters_and_ranges_are_kept() -> None:
     assert list(CHECKS["prev_kv"](replace(record(), prev_kv=False), LOG))
 
 
-def test_what_was_cut_off_is_not_owed() -> None:
+def test_truncated_stream_is_not_a_violation() -> None:
     cut = record()
     cut.responses[2:] = [WatchResponse(3, 3, BOTH[:1], fragment=True)]
     assert list(faults([cut], LOG)) == []
@@ -130,7 +130,7 @@ def test_what_was_cut_off_is_not_owed() -> None:
     assert list(faults([early], LOG)) == []
 
 
-def test_a_watch_from_now_begins_behind_its_creation() -> None:
+def test_watch_without_start_revision_begins_after_creation() -> None:
     late = WatchRecord(1, b"\0", TO_THE_END, 0, prev_kv=True)
     late.responses = [WatchResponse(1, 3, created=True), WatchResponse(2, 4, (GONE,))]
     assert list(faults([late], LOG)) == []
@@ -138,7 +138,7 @@ def test_a_watch_from_now_begins_behind_its_creation() -> None:
     assert list(CHECKS["resumable"](late, LOG))
 
 
-def test_a_previous_pair_may_be_gone_once_it_was_compacted() -> None:
+def test_previous_value_may_be_missing_after_compaction() -> None:
     bare = record()
     changed(4, events=(replace(GONE, prev=None),))(bare.responses)
     assert list(CHECKS["prev_kv"](bare, EventLog(WITNESS, [(6, 4)])))
@@ -146,7 +146,7 @@ def test_a_previous_pair_may_be_gone_once_it_was_compacted() -> None:
     assert not list(CHECKS["prev_kv"](bare, EventLog(WITNESS, [(5, 4)])))
 
 
-def test_a_watch_may_end_as_compacted_only_if_it_was_behind() -> None:
+def test_compaction_may_cancel_only_a_lagging_watch() -> None:
     behind = WatchRecord(1, b"\0", TO_THE_END, 2)
     behind.responses = [WatchResponse(1, 5, created=True), compacted(2, 4)]
     assert list(faults([behind], LOG)) == []
@@ -154,7 +154,7 @@ def test_a_watch_may_end_as_compacted_only_if_it_was_behind() -> None:
     assert list(CHECKS["resumable"](behind, LOG))
 
 
-def test_the_judge_takes_a_whole_record_and_says_what_is_wrong() -> None:
+def test_run_check_reports_log_gaps_and_empty_histories() -> None:
     recorded = plan(Prng(7)).carry_out()
     assert judge(recorded.history, [], recorded.witness).legal
     holed = [pair for pair in recorded.witness if pair[0] != 3]
@@ -168,14 +168,14 @@ def put(client: int, call: int, ret: int | None, revision: int) -> Operation:
     return Operation(client, call, Put(b"a", b"%d" % revision), ret, outcome, answer)
 
 
-def test_the_judge_refuses_what_it_cannot_judge() -> None:
+def test_run_check_reports_violated_preconditions() -> None:
     log = [(2, (Event("put", KV(b"a", b"2", 2, 2, 1)),))]
     twice = [put(1, 0, 10, 2), Operation(1, 5, Range(b"a"), 12, Outcome.OK, Response(2))]
     assert "two requests in flight" in str(judge(twice, [], log))
     assert "nothing succeeded" in str(judge([put(1, 0, None, 2)], [], log))
 
 
-def test_the_judge_shows_the_violation_of_both_checkers_and_of_watches() -> None:
+def test_run_check_reports_both_checkers_and_watches() -> None:
     log = [(2, (Event("put", KV(b"a", b"2", 2, 2, 1)),))]
     stale = Operation(2, 20, Range(b"a"), 30, Outcome.OK, Response(1))
     last = Operation(2, 40, Range(b"b"), 50, Outcome.OK, Response(2))

@@ -1,4 +1,4 @@
-"""True records of a watch pass every check, and spoilt ones are named by the right one."""
+"""Tests that valid watch records pass all checks and that corrupted ones fail the right check."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def record(*responses: WatchResponse, start: int = 2, **options: object) -> Watc
 
 
 def caught(one: WatchRecord, compacted: int = 0) -> set[str]:
-    """The promises that this record breaks."""
+    """Returns the names of the guarantees that the record violates."""
     log = EventLog(LOG, [(0, compacted)])
     return {sentence.split(":")[0] for sentence in faults([one], log)}
 
@@ -64,11 +64,11 @@ ALL = [live(revision) for revision in EVENTS]
 
 TRUE_RECORDS = {
     "everything": record(*ALL, mark(6)),
-    "the past in one response": record(
+    "all history in one response": record(
         WatchResponse(1, 6, tuple(event for _, events in LOG for event in events))
     ),
     "marks between": record(live(2), mark(2), live(3), mark(3), *ALL[2:]),
-    "from now on": WatchRecord(
+    "no start revision": WatchRecord(
         1, b"\0", TO_THE_END, 0, True, responses=[replace(CREATED, revision=3), *ALL[2:]]
     ),
     "cut off": record(*ALL[:2]),
@@ -79,20 +79,20 @@ TRUE_RECORDS = {
     "in fragments": record(
         *ALL[:2], replace(live(4, EVENTS[4][0]), fragment=True), live(4, EVENTS[4][1]), *ALL[3:]
     ),
-    "cut off in a fragment": record(*ALL[:2], replace(live(4, EVENTS[4][0]), fragment=True)),
+    "truncated between fragments": record(*ALL[:2], replace(live(4, EVENTS[4][0]), fragment=True)),
     "the future": record(live(6), mark(6), start=6),
-    "ended by compaction": record(
+    "canceled by compaction": record(
         live(2), WatchResponse(300, 0, canceled=True, compact_revision=4)
     ),
 }
 
 
 @pytest.mark.parametrize("name", TRUE_RECORDS)
-def test_what_a_true_watch_shows_passes(name: str) -> None:
+def test_valid_record_passes(name: str) -> None:
     assert caught(TRUE_RECORDS[name]) == set()
 
 
-def test_a_previous_pair_may_be_missing_if_it_was_compacted() -> None:
+def test_previous_value_may_be_missing_after_compaction() -> None:
     bare = Event("put", A4)
     one = record(*ALL[:2], live(4, bare, EVENTS[4][1]))
     assert caught(one, compacted=4) == set()
@@ -100,15 +100,15 @@ def test_a_previous_pair_may_be_missing_if_it_was_compacted() -> None:
 
 
 PLANTED: dict[str, tuple[str, WatchRecord]] = {
-    "an older event later": ("ordered", record(live(3), live(2))),
-    "a header that goes back": (
+    "events out of order": ("ordered", record(live(3), live(2))),
+    "header revision decreases": (
         "ordered",
         record(live(2), replace(live(3), revision=5), replace(live(4), revision=4)),
     ),
-    "an event twice": ("unique", record(live(2), live(2))),
-    "an event twice, later": ("unique", record(*ALL, live(3))),
-    "an event left out": ("reliable", record(live(2), live(4))),
-    "an event that never was": (
+    "duplicate event": ("unique", record(live(2), live(2))),
+    "delayed duplicate event": ("unique", record(*ALL, live(3))),
+    "missing event": ("reliable", record(live(2), live(4))),
+    "phantom event": (
         "reliable",
         record(live(2), live(3, Event("put", replace(B3, key=b"x"))), live(4)),
     ),
@@ -118,33 +118,36 @@ PLANTED: dict[str, tuple[str, WatchRecord]] = {
         "atomic",
         record(*ALL[:2], live(4, EVENTS[4][0]), live(4, EVENTS[4][1])),
     ),
-    "half a revision": ("reliable", record(*ALL[:2], live(4, EVENTS[4][0]))),
-    "a mark between fragments": (
+    "partial revision": ("reliable", record(*ALL[:2], live(4, EVENTS[4][0]))),
+    "progress between fragments": (
         "atomic",
         record(
             *ALL[:2], replace(live(4, EVENTS[4][0]), fragment=True), mark(3), live(4, EVENTS[4][1])
         ),
     ),
-    "the first event left out": ("resumable", record(*ALL[1:])),
+    "missing first event": ("resumable", record(*ALL[1:])),
     "an event before the start": ("resumable", record(*ALL[1:], start=4)),
-    "an end for nothing": (
+    "unjustified compaction error": (
         "resumable",
         record(live(2), live(3), WatchResponse(9, 0, canceled=True, compact_revision=4)),
     ),
-    "a mark too early": ("bookmarkable", record(live(2), mark(3), live(3))),
-    "a mark over a lost event": ("bookmarkable", record(live(2), mark(4))),
-    "a mark before a future start": ("bookmarkable", record(mark(4), start=5)),
-    "no previous pair": ("prev_kv", record(*ALL[:2], live(4, Event("put", A4), EVENTS[4][1]))),
-    "a wrong previous pair": (
+    "progress too early": ("bookmarkable", record(live(2), mark(3), live(3))),
+    "progress skips a lost event": ("bookmarkable", record(live(2), mark(4))),
+    "progress before a future start revision": ("bookmarkable", record(mark(4), start=5)),
+    "missing previous value": (
+        "prev_kv",
+        record(*ALL[:2], live(4, Event("put", A4), EVENTS[4][1])),
+    ),
+    "wrong previous value": (
         "prev_kv",
         record(*ALL[:2], live(4, Event("put", A4, B3), EVENTS[4][1])),
     ),
-    "a previous pair unasked": ("prev_kv", record(*ALL[:3], prev_kv=False)),
-    "a creation that is none": (
+    "unrequested previous value": ("prev_kv", record(*ALL[:3], prev_kv=False)),
+    "update reported as creation": (
         "is_create",
         record(*ALL[:2], live(4, Event("put", replace(A4, create=4), A2), EVENTS[4][1])),
     ),
-    "a creation not shown": (
+    "creation reported as update": (
         "is_create",
         record(*ALL[:4], live(6, Event("put", replace(A6, create=2, version=3)))),
     ),
@@ -152,26 +155,27 @@ PLANTED: dict[str, tuple[str, WatchRecord]] = {
         "is_create",
         record(*ALL[:3], live(5, Event("delete", replace(deleted(b"a", 5), value=b"2"), A4))),
     ),
-    "a delete through a filter": ("filters", record(*ALL, filters=frozenset(["delete"]))),
+    "filtered delete delivered": ("filters", record(*ALL, filters=frozenset(["delete"]))),
     "another key": ("filters", record(*ALL, key=b"a", end=b"c")),
 }
 
 
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_violation_is_caught(name: str) -> None:
+def test_injected_violation_is_detected(name: str) -> None:
     promise, one = PLANTED[name]
     assert promise in caught(one)
 
 
-def test_every_validator_has_a_planted_violation() -> None:
+def test_every_check_has_an_injected_violation() -> None:
     assert {promise for promise, _ in PLANTED.values()} == set(CHECKS)
 
 
-# ----------------------------------------------------------------------------------- random runs
+# ---- Random runs ----
 
 
 def watched(witness: Witness, prng: Prng) -> WatchRecord:
-    """A true watch over a run: batches of revisions, then marks, from a random start."""
+    """Returns a valid watch record with a random start, batched events and progress
+    notifications."""
     prev_kv = prng.chance(1, 2)
     wanted = frozenset(prng.pick([(), (), ("put",), ("delete",)]))
     start = prng.between(1, len(witness))
@@ -196,7 +200,7 @@ def watched(witness: Witness, prng: Prng) -> WatchRecord:
 
 
 def dropped_event(one: WatchRecord, prng: Prng) -> None:
-    """Takes one event, not of the last response, out of a record."""
+    """Removes one event from any response but the last."""
     places = [i for i, response in enumerate(one.responses) if response.events][:-1]
     place = prng.pick(places)
     events = list(one.responses[place].events)
@@ -219,7 +223,7 @@ def swapped_responses(one: WatchRecord, prng: Prng) -> None:
 
 @cache
 def random_run(seed: int) -> Recorded:
-    """A run of which a true record of a watch is accepted."""
+    """Returns a random run, after checking that a valid watch record of it is accepted."""
     recorded = generate.plan(Prng(seed).fork("run")).carry_out()
     one = watched(recorded.witness, Prng(seed))
     assert judge(recorded.history, [one], recorded.witness).problems == []
@@ -227,7 +231,7 @@ def random_run(seed: int) -> Recorded:
 
 
 @pytest.mark.parametrize("spoil", [dropped_event, repeated_response, swapped_responses])
-def test_a_spoilt_record_of_a_random_run_is_caught(
+def test_corrupted_record_of_a_random_run_is_detected(
     spoil: Callable[[WatchRecord, Prng], None],
 ) -> None:
     spoilt = 0

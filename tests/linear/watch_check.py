@@ -1,12 +1,11 @@
-"""What a watch promises, each promise checked on its own against the store's event log.
+"""Checks each watch guarantee separately against the store's event log.
 
-etcd's guarantees (API reference, "watch APIs"): ordered, unique, atomic, reliable, resumable,
-bookmarkable; and that previous values, `is_create` and filters tell the truth. Each check is a
-function of a record and the log that yields one sentence per violation, so that a report names
-the promise that was broken.
+The checks cover etcd's guarantees (API reference, "watch APIs"): ordered, unique, atomic, reliable,
+resumable and bookmarkable. They also cover previous values, `is_create` and filters. Each check
+takes a record and the log, and yields one message per violation.
 
-The log is complete: every revision that changed something, from 2 on. A record may end anywhere,
-also between two fragments of one response; nothing is then owed of what was cut off.
+The log must contain every revision that changed a key, starting at 2. A record may stop anywhere,
+even between two fragments of a response. Events after that point are not required.
 """
 
 from __future__ import annotations
@@ -22,9 +21,10 @@ __all__ = ("CHECKS", "EventLog", "faults")
 
 
 class EventLog:
-    """The witness, with the value that each event replaced.
+    """The event log, with the previous value of each event.
 
-    `compactions`: (time, revision) of those that may have happened, from that time on.
+    `compactions` lists the earliest time and the revision of each compaction that may have
+    happened.
     """
 
     def __init__(self, witness: Witness, compactions: Sequence[tuple[int, int]] = ()) -> None:
@@ -47,23 +47,24 @@ class EventLog:
         }
 
     def between(self, first: int, last: int) -> Iterator[Event]:
-        """All events of these revisions, both included."""
+        """Yields all events from revision `first` to `last`, inclusive."""
         start = bisect_left(self.revisions, first)
         for events in self.events[start : bisect_right(self.revisions, last)]:
             yield from events
 
     def compacted(self, time: int) -> int:
-        """The highest revision that can have been compacted by then."""
+        """Returns the highest revision that may have been compacted by `time`."""
         return max((revision for at, revision in self.compactions if at <= time), default=0)
 
     def find(self, event: Event) -> Event | None:
-        """The event of this revision and key, if there was one."""
+        """Returns the logged event with the same revision and key, if any."""
         return self._at.get((event.kv.mod, event.kv.key))
 
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """A response with all its fragments; `whole` is False if the last one never came."""
+    """A response reassembled from its fragments. `whole` is False if the last fragment is
+    missing."""
 
     events: tuple[Event, ...]
     whole: bool
@@ -88,7 +89,7 @@ def _events(record: WatchRecord) -> Iterator[Event]:
 
 
 def _start(record: WatchRecord) -> int | None:
-    """The first revision that the watch owes; None while nothing says so."""
+    """Returns the first revision that the watch must deliver, or None if it is not known."""
     if record.start_revision:
         return record.start_revision
     created = next((each for each in record.responses if each.created), None)
@@ -104,69 +105,73 @@ def _name(event: Event) -> str:
 
 
 def ordered(record: WatchRecord, _: EventLog) -> Iterator[str]:
-    """Revisions never go back, neither those of events nor those of headers."""
+    """Checks that event and header revisions never decrease."""
     last = header = 0
     for response in record.responses:
         if response.revision < header and not response.canceled:
-            yield f"the header went from revision {header} back to {response.revision}"
+            yield f"the header revision decreased from {header} to {response.revision}"
         header = max(header, response.revision)
         for event in response.events:
             if event.kv.mod < last:
-                yield f"the {_name(event)} came after revision {last}"
+                yield f"the {_name(event)} arrived after revision {last}"
             last = max(last, event.kv.mod)
         if response.events and last > response.revision:
-            yield f"an event of revision {last} came under a header of {response.revision}"
+            yield f"an event of revision {last} arrived with header revision {response.revision}"
 
 
 def unique(record: WatchRecord, _: EventLog) -> Iterator[str]:
-    """No event comes twice."""
+    """Checks that no event is delivered twice."""
     seen: dict[tuple[int, bytes], None] = {}
     for event in _events(record):
         name = (event.kv.mod, event.kv.key)
         if name in seen:
-            yield f"the {_name(event)} came twice"
+            yield f"the {_name(event)} arrived twice"
         seen[name] = None
 
 
 def atomic(record: WatchRecord, _: EventLog) -> Iterator[str]:
-    """A revision comes in one response, whose fragments nothing separates."""
+    """Checks that each revision arrives in one response, whose fragments are consecutive."""
     done = 0
     for batch in _batches(record):
         if batch.events[0].kv.mod == done:
-            yield f"the events of revision {done} came in two responses"
+            yield f"the events of revision {done} arrived in two responses"
         done = batch.events[-1].kv.mod
     inside = False
     for response in record.responses:
         if inside and not response.events and not response.canceled:
-            yield "something came between the fragments of a response"
+            yield "another message arrived between the fragments of a response"
         inside = response.fragment
 
 
 def reliable(record: WatchRecord, log: EventLog) -> Iterator[str]:
-    """From the first to the last event that came, none is missing and none is invented."""
+    """Checks that the delivered events match the log, with no gaps between the first and the
+    last."""
     given = list(_events(record))
     batches = _batches(record)
     if not given:
         return
     last = max(event.kv.mod for event in given)
     came = {(event.kv.mod, event.kv.key) for event in given}
-    # Of a revision whose fragments were cut off, the rest is not owed.
+    # If the stream stopped between fragments, the rest of that revision is not required.
     owed_to = last if batches[-1].whole else last - 1
     for event in log.between(min(event.kv.mod for event in given), owed_to):
         if _wanted(record, event) and (event.kv.mod, event.kv.key) not in came:
-            yield f"the {_name(event)} never came, but later ones did"
+            yield f"the {_name(event)} is missing, but later events arrived"
     for event in given:
         truth = log.find(event)
         if truth is None:
-            yield f"the {_name(event)} came, but there was none"
+            yield f"the {_name(event)} is not in the event log"
         elif (truth.kind, truth.kv) != (event.kind, event.kv):
-            yield f"the {_name(event)} came as {event.kind} {event.kv}, not {truth.kind} {truth.kv}"
+            yield (
+                f"the {_name(event)} arrived as {event.kind} {event.kv}, expected {truth.kind} "
+                f"{truth.kv}"
+            )
 
 
 def resumable(record: WatchRecord, log: EventLog) -> Iterator[str]:
-    """A watch begins exactly at its start revision: with the first event there, none before.
+    """Checks that a watch begins exactly at its start revision.
 
-    That it ended as compacted is true only if its next revision was compacted.
+    A watch may be canceled as compacted only if its next revision was compacted.
     """
     start = _start(record)
     if start is None:
@@ -174,18 +179,21 @@ def resumable(record: WatchRecord, log: EventLog) -> Iterator[str]:
     given = list(_events(record))
     for event in given:
         if event.kv.mod < start:
-            yield f"the {_name(event)} came, though the watch began at {start}"
+            yield f"the {_name(event)} precedes the start revision {start}"
     if given:
         first = min(event.kv.mod for event in given)
         missed = next((e for e in log.between(start, first - 1) if _wanted(record, e)), None)
         if missed is not None:
-            yield f"the watch began at {start}, but the {_name(missed)} was left out"
+            yield f"the watch started at {start}, but the {_name(missed)} is missing"
     ended = next((each for each in record.responses if each.compact_revision), None)
     if ended is not None:
         owed = [event.kv.mod + 1 for event in given] + [mark + 1 for mark in _marks(record)]
         come_to = max([start, *owed])
         if ended.compact_revision <= come_to:
-            yield f"it ended as compacted at {ended.compact_revision}, but had come to {come_to}"
+            yield (
+                f"the watch was canceled by compaction at {ended.compact_revision}, but had "
+                f"reached {come_to}"
+            )
 
 
 def _marks(record: WatchRecord) -> Iterator[int]:
@@ -195,7 +203,7 @@ def _marks(record: WatchRecord) -> Iterator[int]:
 
 
 def bookmarkable(record: WatchRecord, log: EventLog) -> Iterator[str]:
-    """A mark of revision r says: all up to r has come, nothing up to r will come."""
+    """Checks that a progress notification follows all events up to its revision."""
     start = _start(record)
     came: set[tuple[int, bytes]] = set()
     mark = checked = 0
@@ -203,22 +211,22 @@ def bookmarkable(record: WatchRecord, log: EventLog) -> Iterator[str]:
         for event in response.events:
             came.add((event.kv.mod, event.kv.key))
             if event.kv.mod <= mark:
-                yield f"the {_name(event)} came after the mark of {mark}"
+                yield f"the {_name(event)} arrived after progress notification {mark}"
         if not response.progress:
             continue
         mark = response.revision
         if mark < record.start_revision or (start is not None and mark < start - 1):
-            yield f"a mark of {mark} came, though the watch begins at {start}"
+            yield f"progress notification {mark} precedes the start revision {start}"
         for event in log.between(max(start or mark + 1, checked + 1), mark):
             if _wanted(record, event) and (event.kv.mod, event.kv.key) not in came:
-                yield f"the mark of {mark} came before the {_name(event)}"
+                yield f"progress notification {mark} arrived before the {_name(event)}"
         checked = mark
 
 
 def prev_kv(record: WatchRecord, log: EventLog) -> Iterator[str]:
-    """Previous values, if asked for, are those of the revision before; else there are none.
+    """Checks that previous values are correct if requested and absent otherwise.
 
-    There is none either when the revision before was compacted by then.
+    A previous value may be missing if its revision had been compacted.
     """
     for response in record.responses:
         for event in response.events:
@@ -228,33 +236,33 @@ def prev_kv(record: WatchRecord, log: EventLog) -> Iterator[str]:
             expected = truth.prev if record.prev_kv else None
             gone = event.prev is None and log.compacted(response.at) >= event.kv.mod
             if event.prev != expected and not gone:
-                yield f"the {_name(event)} came with the previous pair {event.prev}, not {expected}"
+                yield f"the {_name(event)} has previous value {event.prev}, expected {expected}"
 
 
 def is_create(record: WatchRecord, log: EventLog) -> Iterator[str]:
-    """A put says that it created its key exactly if there was none before."""
+    """Checks that a put is marked as a creation if and only if the key did not exist."""
     for event in _events(record):
         truth = log.find(event)
         if truth is None:
             continue
         if event.kind == "delete":
             if event.kv != deleted(event.kv.key, event.kv.mod):
-                yield f"the {_name(event)} came with more than its key and revision: {event.kv}"
+                yield f"the {_name(event)} has more than a key and a revision: {event.kv}"
             continue
         created = truth.prev is None
         if (event.kv.create == event.kv.mod) != created or (event.kv.version == 1) != created:
             what = "created" if created else "changed"
             yield (
-                f"the {_name(event)} {what} its key, but came as create {event.kv.create}, "
-                f"version {event.kv.version}"
+                f"the {_name(event)} {what} its key, but has create revision {event.kv.create} "
+                f"and version {event.kv.version}"
             )
 
 
 def filters(record: WatchRecord, _: EventLog) -> Iterator[str]:
-    """Only events of the range, and of no kind that was filtered out."""
+    """Checks that all events are in the watched range and not of a filtered type."""
     for event in _events(record):
         if not _wanted(record, event):
-            yield f"the {_name(event)} came, which this watch did not ask for"
+            yield f"the {_name(event)} does not match the watch's range or filters"
 
 
 Check = Callable[[WatchRecord, EventLog], Iterator[str]]
@@ -275,7 +283,7 @@ CHECKS: dict[str, Check] = {
 
 
 def faults(records: Sequence[WatchRecord], log: EventLog) -> Iterator[str]:
-    """Every broken promise of every watch, with its name."""
+    """Yields a message for every violation in every record, prefixed with the guarantee's name."""
     for record in records:
         for name, check in CHECKS.items():
             for sentence in check(record, log):

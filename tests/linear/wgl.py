@@ -1,12 +1,12 @@
-"""Searches for an order that explains a history: Wing and Gong's search with Lowe's memo.
+"""Wing and Gong's linearizability search, with Lowe's memoization.
 
-The history is linearizable if its operations can be put in one order such that each lies between
-its call and its return, and a model answers each as it was answered. The search takes any operation
-whose call precedes every outstanding return, tries it on the model, and goes on; when nothing fits
-it takes the last choice back. Positions that were reached before are not searched twice: a position
-is the set of operations placed and the model's state.
+A history is linearizable if its operations can be ordered so that each takes effect between its
+call and its return, and the model reproduces every response. The search picks an operation whose
+call precedes all outstanding returns, applies it to the model and continues. It backtracks when no
+operation matches. It never revisits a position, which is the set of linearized operations plus the
+model's state.
 
-Operations of unknown outcome may be placed anywhere after their call, or not at all.
+An operation with an unknown outcome may take effect at any time after its call, or never.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from tests.linear.finding import LEGAL, Finding, Verdict, illegal
 from tests.linear.history import Operation, Outcome
 
 STATES_MAX = 500_000
-CONTEXT = 5  # placed operations shown before the one that does not fit
+CONTEXT = 5  # number of linearized operations to show before the failing one
 
 State = TypeVar("State", bound=Hashable)
 
 
 class Item(NamedTuple):
-    """An operation and when it may take effect: from `call` to `ret`, None meaning any later time.
+    """An operation and the interval in which it may take effect. `ret` None means unbounded.
 
-    Usually the operation's own times; a model widens them where it promises less.
+    The interval is normally the operation's own. A model widens it for weaker guarantees.
     """
 
     call: float
@@ -35,7 +35,7 @@ class Item(NamedTuple):
 
 
 class _Deepest(NamedTuple):
-    """How far the search came: the last operations placed, and the one that had no place."""
+    """The longest prefix found: its last operations and the one that could not follow them."""
 
     placed: int
     required: int
@@ -53,19 +53,21 @@ class Model(Protocol[State]):
     def initial(self) -> State: ...
 
     def step(self, state: State, op: Operation) -> State | None:
-        """The state after the operation, or None if it could not have been answered so there.
+        """Returns the state after the operation, or None if its response is impossible in `state`.
 
-        For an operation of unknown outcome None means that here it would change nothing.
+        For an operation with an unknown outcome, None means that it would have no effect here.
         """
         ...
 
     def parts(self, history: Sequence[Operation]) -> list[list[Item]]:
-        """The operations that say anything, split into groups that do not bear on each other."""
+        """Returns the relevant operations, partitioned into groups that can be checked
+        independently."""
         ...
 
 
 def check(model: Model[Any], history: Sequence[Operation], states_max: int = STATES_MAX) -> Finding:
-    """Judges a history. The first illegal part decides; else any part that was not decided."""
+    """Checks a history. Returns the first illegal partition's result, or otherwise an inconclusive
+    one."""
     undecided: Finding | None = None
     for part in model.parts(history):
         finding = _Search(model, part, states_max).run()
@@ -77,7 +79,7 @@ def check(model: Model[Any], history: Sequence[Operation], states_max: int = STA
 
 
 class _Placed(NamedTuple):
-    """A choice made, with what is needed to take it back."""
+    """A linearized operation, with the state needed to backtrack."""
 
     item: int
     state: Any
@@ -87,13 +89,14 @@ class _Placed(NamedTuple):
 
 
 class _Search:
-    """One search. Calls and returns form a linked list in the order of time; the node of call `i`
-    is 2i + 1, of its return 2i + 2, and node 0 is the head. Operations that were placed are taken
-    out of the list.
+    """The search over one partition.
 
-    The set of placed operations is kept as two numbers: `low`, the count of leading operations that
-    are all placed, and `done`, a bit mask of those after them. Masks stay short in long histories.
-    Operations that need not happen have a mask of their own, `maybe`.
+    Calls and returns form a linked list in time order. Node 0 is the head, node 2i + 1 is the call
+    of operation i, and node 2i + 2 is its return. Linearized operations are unlinked.
+
+    Two numbers encode the set of linearized operations: `low` is the length of the fully linearized
+    prefix, and `done` is a bit mask for the operations after it. This keeps masks short in long
+    histories. Optional operations have their own mask, `maybe`.
     """
 
     def __init__(self, model: Model[Any], items: Sequence[Item], states_max: int) -> None:
@@ -147,7 +150,7 @@ class _Search:
                         continue
                 node = self.next[node]
                 continue
-            # A return, or the list's end: something before this had to be placed, and could not.
+            # Reached a return or the end of the list without linearizing a required operation.
             self._remember(node, self.must - left)
             if not self.placed:
                 return self._explain()
@@ -158,7 +161,7 @@ class _Search:
         return LEGAL
 
     def _with(self, index: int, low: int, done: int, maybe: int) -> tuple[int, int, int]:
-        """The set of placed operations, and this one."""
+        """Returns the encoded set of linearized operations with `index` added."""
         if index >= self.must:
             return low, done, maybe | 1 << (index - self.must)
         done |= 1 << (index - low)
@@ -183,13 +186,13 @@ class _Search:
         returns = index < self.must and self.items[index].ret is not None
         return (call, call + 1) if returns else (call,)
 
-    # ------------------------------------------------------------------------------ the report
+    # ---- Reporting ----
 
     def _remember(self, node: int, required: int) -> None:
         placed = len(self.placed)
         if self.deepest is not None and placed <= self.deepest.placed:
             return
-        # At the list's end nothing returns; what is left to place then is still in the list.
+        # The end of the list is not a return, so find a required operation that is still linked.
         while node == 0 or (node & 1 and node >> 1 >= self.must):
             node = self.next[node]
         stuck = (node - 1) >> 1
@@ -200,15 +203,13 @@ class _Search:
         assert self.deepest is not None
         shown = [self.items[index].op for index in (*self.deepest.last, self.deepest.stuck)]
         return illegal(
-            f"no order explains these answers: the longest one places {self.deepest.required} of "
-            f"{self.must} operations, and the last one shown has no place after the others",
+            f"no linearization exists: the longest prefix has {self.deepest.required} of "
+            f"{self.must} operations, and the last one shown cannot follow it",
             *shown,
         )
 
     def _undecided(self, states: int) -> Finding:
-        return Finding(
-            Verdict.INCONCLUSIVE, f"the search was given up after {states - 1} positions"
-        )
+        return Finding(Verdict.INCONCLUSIVE, f"the search reached its limit of {states - 1} states")
 
 
 def _optional(one: Item) -> bool:

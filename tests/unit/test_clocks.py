@@ -1,4 +1,5 @@
-"""Decisions use monotonic time: a wall clock that jumps must not end leases or hold elections."""
+"""Tests that decisions use monotonic time, so a wall clock jump cannot expire leases or start
+elections."""
 
 from __future__ import annotations
 
@@ -19,11 +20,11 @@ WALL = {
     ("host", "wall_s"),
 }
 ALLOWED = {
-    # Log lines carry dates, and rotated files are named and aged by them.
+    # Log lines have timestamps, and rotated files are named and deleted by date.
     "kvstore/server/logging.py": 3,
-    # Log time, which expiries carry: it dates the journal and ends nothing.
+    # The log time in expiry entries timestamps the journal but does not expire anything.
     "kvstore/store/node/lifecycle.py": 1,
-    # When a check was made, how old a file is, how long ago something happened: for people.
+    # Display only: the time of a health check and the age of files and events.
     "kvstore/agent/health.py": 1,
     "kvstore/model/checks/probes.py": 1,
     "kvstore/cli/services/present.py": 1,
@@ -32,9 +33,9 @@ ALLOWED = {
     # has expired.
     "kvstore/doors/grpc/services/mesh_status.py": 1,
     "kvstore/doors/grpc/services/mesh_questions.py": 1,
-    # Where it comes from; the simulator gives another.
+    # The source of wall time, which the simulator replaces.
     "kvstore/store/node/host.py": 1,
-    # Certificates, lists of revoked ones and signed tokens bear the dates of their end.
+    # Certificates, CRLs and signed tokens have expiry dates.
     "kvstore/agent/identity.py": 1,
     "kvstore/doors/grpc/identities.py": 1,
     "kvstore/client/handshakes.py": 1,
@@ -48,11 +49,11 @@ ALLOWED = {
 }
 PACES = "kvstore/store/storage/pace.py"
 CLOCKLESS = ("raft", "kvstore/store/machine", "kvstore/store/watch", "kvstore/store/storage")
-"""What takes part in decisions is told the time, or needs none; PACES says how long to rest."""
+"""Packages that receive the time as an argument or need none. The I/O throttle is the exception."""
 
 
 def uses(tree: ast.AST, names: set[tuple[str, str]]) -> list[int]:
-    """Lines on which `module.function` of `names` is mentioned or imported."""
+    """Returns the lines that reference or import one of the (module, function) pairs in `names`."""
     lines = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name | ast.Attribute):
@@ -65,24 +66,25 @@ def uses(tree: ast.AST, names: set[tuple[str, str]]) -> list[int]:
 
 
 def trees(*tops: str) -> Iterator[tuple[str, ast.AST]]:
-    """One after the other: garbage collection would look at all of them again and again."""
+    """Yields syntax trees one at a time, because holding all of them makes garbage collection
+    slow."""
     for top in tops:
         for path in sorted((ROOT / top).rglob("*.py")):
             if not path.name.endswith("_pb2.py"):
                 yield str(path.relative_to(ROOT)), ast.parse(path.read_text())
 
 
-def test_the_wall_clock_decides_nothing() -> None:
+def test_wall_clock_is_read_only_where_allowed() -> None:
     found = {name: len(uses(tree, WALL)) for name, tree in trees("raft", "kvstore")}
     assert {name: count for name, count in found.items() if count} == ALLOWED
 
 
-def test_the_core_reads_no_clock_at_all() -> None:
+def test_core_packages_read_no_clock() -> None:
     clocks = WALL | {("time", name) for name in ("monotonic", "monotonic_ns", "perf_counter")}
     for name, tree in trees(*CLOCKLESS):
         assert bool(uses(tree, clocks)) == (name == PACES), f"{name} reads a clock"
 
 
-def test_this_test_finds_what_it_looks_for() -> None:
+def test_clock_uses_are_detected() -> None:
     source = "import time, datetime\nfrom time import time\ndatetime.datetime.now()\ntime.time()\n"
     assert sorted(uses(ast.parse(source), WALL)) == [2, 3, 4]

@@ -1,4 +1,4 @@
-"""What compiled modules must not do, because `mypyc` gets it wrong."""
+"""Tests that compiled modules avoid constructs that `mypyc` miscompiles."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PAUSES = (ast.Await, ast.Yield, ast.YieldFrom, ast.AsyncFor, ast.AsyncWith)
 
 
 def compiled() -> list[Path]:
-    """The files that setup.py lists; it cannot be imported without running."""
+    """Returns the files that setup.py compiles. Parses it, because importing it would run it."""
     (listed,) = (
         ast.literal_eval(node.value)
         for node in ast.parse((ROOT / "setup.py").read_text()).body
@@ -26,7 +26,7 @@ def compiled() -> list[Path]:
 
 
 def within(node: ast.AST) -> Iterator[ast.AST]:
-    """What runs as a part of `node`: not the functions that it defines."""
+    """Yields the descendants of `node`, excluding the bodies of nested functions."""
     for child in ast.iter_child_nodes(node):
         yield child
         if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
@@ -34,12 +34,13 @@ def within(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def is_timeout(item: ast.withitem) -> bool:
-    """Its end is a coroutine that never pauses."""
+    """Returns whether the item is `asyncio.timeout`, whose exit never suspends."""
     return ast.unparse(item).startswith("asyncio.timeout(")
 
 
 def pauses_while_an_error_is_handled(source: str) -> list[int]:
-    """Lines that await or yield in an `except` or `finally`, or when an `async with` ends."""
+    """Returns the lines that can suspend in `except` or `finally`, or when an `async with`
+    exits."""
     found = []
     for node in ast.walk(ast.parse(source)):
         handling: list[ast.AST] = []
@@ -53,11 +54,11 @@ def pauses_while_an_error_is_handled(source: str) -> list[int]:
     return found
 
 
-def test_no_compiled_coroutine_pauses_while_it_handles_an_error() -> None:
-    """What the interpreter holds to be the error in hand belongs to a coroutine, if it runs that.
+def test_compiled_coroutines_do_not_suspend_while_handling_an_exception() -> None:
+    """Interpreted coroutines each have their own current exception, but compiled ones share it.
 
-    Compiled ones share it (mypyc 2.4). While one of them is paused there, others find its error in
-    their hands, and a bare `raise` raises theirs, or none: then the process crashes.
+    With mypyc 2.4, a coroutine that suspends in a handler leaks its exception to the others. A bare
+    `raise` then raises the wrong exception, or crashes the process if there is none.
     """
     handling = "try:\n  pass\nexcept OSError:\n  await g()\nfinally:\n  await h()"
     assert pauses_while_an_error_is_handled(handling) == [6, 4]

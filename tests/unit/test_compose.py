@@ -1,4 +1,4 @@
-"""docker-compose.yml without docker: it reads, and what it runs are commands and files of ours."""
+"""Tests without Docker that the Compose files parse and refer to existing commands and files."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ MEMBERS = [name for name in SERVICES if SERVICES[name]["command"][0] == "serve"]
 DEMO = [name for name in SERVICES if SERVICES[name].get("profiles") == ["demo"]]
 
 
-def test_members_come_up_by_default_and_the_demo_when_asked_for() -> None:
+def test_members_start_by_default_and_the_demo_needs_a_profile() -> None:
     assert MEMBERS == ["n1", "n2", "n3"]
     assert set(DEMO) == set(SERVICES) - set(MEMBERS)
     assert len([name for name in DEMO if name.startswith("greeting-")]) == 3
 
 
 @pytest.mark.parametrize("name", MEMBERS)
-def test_flags_of_the_members_exist(name: str) -> None:
+def test_member_flags_exist(name: str) -> None:
     known = {flag.name for flag in FLAGS}
     flags = [each.removeprefix("--").partition("=")[0] for each in SERVICES[name]["command"][1:]]
     assert set(flags) <= known
 
 
 @pytest.mark.parametrize("name", [name for name in DEMO if name.startswith("greeting-")])
-def test_commands_of_the_agents_are_understood(name: str) -> None:
+def test_agent_commands_parse(name: str) -> None:
     context = click.Context(cli, **cli.context_settings)
     words = SERVICES[name]["command"]
     agent = cli.get_command(context, words[0])
@@ -54,7 +54,7 @@ def test_commands_of_the_agents_are_understood(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DEMO)
-def test_the_demos_files_are_there(name: str) -> None:
+def test_demo_files_exist(name: str) -> None:
     service = SERVICES[name]
     assert service["volumes"] == ["./examples/demo:/demo:ro"]
     words = [*service.get("entrypoint", ()), *service["command"]]
@@ -64,7 +64,7 @@ def test_the_demos_files_are_there(name: str) -> None:
         assert (ROOT / "examples" / file.removeprefix("/")).is_file()
 
 
-def test_ports_are_published_on_loopback_only_and_once() -> None:
+def test_published_ports_are_unique_and_on_loopback() -> None:
     published = [port for each in SERVICES.values() for port in each.get("ports", ())]
     assert all(port.startswith("127.0.0.1:") for port in published)
     places = [tuple(port.split(":")[1:2]) + (port.partition("/")[2],) for port in published]
@@ -81,7 +81,7 @@ def test_ports_are_published_on_loopback_only_and_once() -> None:
         (None, False),
     ],
 )
-def test_the_images_health_check_believes_the_member(answer: bytes | None, healthy: bool) -> None:
+def test_image_health_check_reflects_the_member_status(answer: bytes | None, healthy: bool) -> None:
     found = re.search(r"HEALTHCHECK .*\\\n\s+CMD (\[.*\])", (ROOT / "Dockerfile").read_text())
     assert found is not None
     command = json.loads(found.group(1))
@@ -114,7 +114,7 @@ def test_the_images_health_check_believes_the_member(answer: bytes | None, healt
     assert (code == 0) is healthy
 
 
-def test_the_agent_for_containers_understands_its_command_and_the_labels() -> None:
+def test_container_agent_command_and_labels_parse() -> None:
     told = yaml.safe_load((ROOT / "examples" / "containers.yml").read_text())
     words = told["services"]["agent"]["command"]
     context = click.Context(cli, **cli.context_settings)
@@ -129,7 +129,7 @@ def test_the_agent_for_containers_understands_its_command_and_the_labels() -> No
     assert (web.service, web.port, problems) == ("web", 8000, [])
 
 
-def test_the_sidecars_understand_their_commands() -> None:
+def test_sidecar_commands_parse() -> None:
     told = yaml.safe_load((ROOT / "examples" / "sidecars.yml").read_text())["services"]
     context = click.Context(cli, **cli.context_settings)
     agent = cli.get_command(context, "agent")

@@ -1,4 +1,4 @@
-"""The judge of the kill rounds notices what a member may not do."""
+"""Tests the history check that the kill tests run after each round."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ Pairs = dict[str, tuple[str, int]]
 
 
 def told() -> History:
-    """Writes and a deletion that were acknowledged, and two requests without an answer."""
+    """Returns a history with acknowledged writes, an acknowledged delete and two unacknowledged
+    requests."""
     return History(
         asked={
             "1": {"a": "1"},
@@ -36,7 +37,7 @@ def told() -> History:
         ({"a": ("2-0", 3), "b": ("2-1", 3), "last": ("x", 9)}, 9),
     ],
 )
-def test_what_may_be_found(pairs: Pairs, revision: int) -> None:
+def test_valid_state_is_accepted(pairs: Pairs, revision: int) -> None:
     told().judge(pairs, revision)
 
 
@@ -92,7 +93,7 @@ def the_revision_went_back(pairs: Pairs) -> int:
         the_revision_went_back,
     ],
 )
-def test_what_may_not(wrong: Callable[[Pairs], int]) -> None:
+def test_invalid_state_is_rejected(wrong: Callable[[Pairs], int]) -> None:
     pairs = {"a": ("2-0", 3), "b": ("2-1", 3)}
     revision = wrong(pairs)
     with pytest.raises(AssertionError):

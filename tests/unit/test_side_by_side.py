@@ -1,4 +1,4 @@
-"""Tests in several processes: what fails there fails the whole, whatever becomes of them."""
+"""Tests that the parallel test runner reports failures and crashes of its worker processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOST = "import os\ndef test_lost(): os._exit(0)\ndef test_behind(): ...\n"
 
 
 def run(directory: Path, **files: str) -> tuple[int, str]:
-    """The exit code, and the last line."""
+    """Runs pytest on the files and returns its exit code and last output line."""
     for name, text in {"conftest": CONFTEST, **files}.items():
         (directory / f"{name}.py").write_text(text)
     words = ("-m", "pytest", "--side-by-side=2", "-p", "no:cacheprovider", "--rootdir", ".", ".")
@@ -36,13 +36,13 @@ def run(directory: Path, **files: str) -> tuple[int, str]:
     return done.returncode, done.stdout.strip().split("\n")[-1]
 
 
-def test_what_passes_and_what_fails_is_counted(tmp_path: Path) -> None:
+def test_passes_and_failures_are_counted(tmp_path: Path) -> None:
     code, said = run(tmp_path, test_a=GOOD, test_b=GOOD)
     assert (code, "2 passed" in said) == (0, True), said
     code, said = run(tmp_path, test_b=BAD)
     assert (code, "1 failed, 1 passed" in said) == (1, True), said
 
 
-def test_a_process_that_ends_has_failed(tmp_path: Path) -> None:
+def test_worker_exit_fails_its_remaining_tests(tmp_path: Path) -> None:
     code, said = run(tmp_path, test_a=GOOD, test_b=LOST)
     assert (code, "2 failed, 1 passed" in said) == (1, True), said

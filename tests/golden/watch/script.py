@@ -37,7 +37,7 @@ from tests.unit.store.watch.model import (
 __all__ = ("run_script",)
 
 _LONG = 16
-"""Longer lists of responses or events show their ends only."""
+"""Longer lists of responses or events are abbreviated in the middle."""
 
 _CREATE_FLAGS = {
     "prev": {"prev_kv": True},
@@ -50,7 +50,7 @@ _CREATE_FLAGS = {
 
 
 def run_script(text: str) -> str:
-    """The script with its output as it is now."""
+    """Returns the script with the actual output under each command."""
     world = _World()
     lines = []
     for line in text.splitlines():

@@ -1,6 +1,6 @@
-"""Each script in this directory is a claim; its output must be exactly what stands there.
+"""Runs the watch hub's golden scripts and compares their output exactly.
 
-KVSTORE_GOLDEN=rewrite writes what the code does now; a person reads the difference.
+KVSTORE_GOLDEN=rewrite regenerates the expected output. Review the diff before committing it.
 """
 
 from __future__ import annotations
@@ -25,5 +25,5 @@ def test_script(path: Path) -> None:
         assert output == text
 
 
-def test_scripts_are_there() -> None:
+def test_scripts_are_found() -> None:
     assert len(SCRIPTS) >= 25

@@ -1,4 +1,5 @@
-"""The generated code: what protos/ says, beside other etcd clients, and etcd's own methods."""
+"""Tests that the generated code matches protos/ and etcd's API, and coexists with other etcd
+clients."""
 
 from __future__ import annotations
 
@@ -17,8 +18,8 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.parametrize("order", [("kvstore.pb", "aetcd"), ("aetcd", "kvstore.pb")])
-def test_another_etcd_client_can_live_in_the_same_process(order: tuple[str, str]) -> None:
-    """In protobuf's default pool the second import fails with "duplicate symbol"."""
+def test_another_etcd_client_can_be_imported_in_the_same_process(order: tuple[str, str]) -> None:
+    """With protobuf's default pool, the second import would fail with "duplicate symbol"."""
     if importlib.util.find_spec("aetcd") is None:
         pytest.skip("aetcd is not installed")
     modules = {"kvstore.pb": "from kvstore.pb import rpc_pb2", "aetcd": "import aetcd"}
@@ -29,13 +30,13 @@ def test_another_etcd_client_can_live_in_the_same_process(order: tuple[str, str]
     assert done.returncode == 0, done.stderr
 
 
-def test_generated_code_is_what_the_protos_say() -> None:
+def test_generated_code_is_up_to_date() -> None:
     if importlib.util.find_spec("grpc_tools") is None:
         pytest.skip("grpcio-tools 1.72 is not installed")
     from importlib.metadata import version
 
     if not version("grpcio-tools").startswith("1.72."):
-        pytest.skip("another version of grpcio-tools writes other code")
+        pytest.skip("other versions of grpcio-tools generate different code")
     done = subprocess.run(
         [sys.executable, str(ROOT / "protos" / "generate.py"), "--check"],
         capture_output=True,
@@ -98,7 +99,8 @@ v3electionpb.Election Resign ResignRequest ResignResponse
 grpc.health.v1.Health Check HealthCheckRequest HealthCheckResponse
 grpc.health.v1.Health Watch HealthCheckRequest *HealthCheckResponse
 """
-"""Service, method, request, response; a star marks a stream; "…" is like the request."""
+"""Service, method, request and response. `*` marks a stream, and "…" a name derived from the
+request's."""
 
 
 def test_descriptors_have_exactly_etcds_methods() -> None:
@@ -130,7 +132,7 @@ except KeyError:
 
 
 def test_field_numbers_that_clients_depend_on() -> None:
-    """A sample of the odd ones, which a renumbering by habit would break."""
+    """Samples the irregular field numbers, which sequential renumbering would break."""
     fields: dict[tuple[Any, str], int] = {
         (rpc_pb2.Compare, "range_end"): 64,
         (rpc_pb2.WatchResponse, "events"): 11,
@@ -145,6 +147,6 @@ def test_field_numbers_that_clients_depend_on() -> None:
         assert message.DESCRIPTOR.fields_by_name[name].number == number, name
 
 
-def test_generated_modules_import_absolutely() -> None:
+def test_generated_modules_use_absolute_imports() -> None:
     for path in (ROOT / "kvstore" / "pb").glob("*_pb2.py"):
         assert not re.search(r"^import \w+_pb2", path.read_text(), re.M), path.name
