@@ -242,9 +242,9 @@ def secured(directory: Path) -> Iterator[World]:
         yield cluster, in_etcd(cluster, **access)
 
 
-@pytest.mark.parametrize("world", [plain, secured, consul])
+@pytest.mark.parametrize("setup", [plain, secured, consul])
 def test_patroni_fails_over(
-    world: Callable[[Path], AbstractContextManager[World]], tmp_path: Path
+    setup: Callable[[Path], AbstractContextManager[World]], tmp_path: Path
 ) -> None:
-    with world(tmp_path) as (cluster, store):
+    with setup(tmp_path) as (cluster, store):
         check_failover(cluster, store)

@@ -20,6 +20,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 
 from kvstore.mesh.envoy.messages import finished
 from kvstore.mesh.envoy.resources import Answer, ResourceType
+from kvstore.mesh.envoy.translation import Translation
 from tests.support.gateways import Gateway
 from tests.support.issuers import Issuer
 from tests.support.quiet import until
@@ -130,7 +131,7 @@ def status(
 class Edited:
     """A translation whose listeners or route tables are changed by a function."""
 
-    def __init__(self, translation: Any, kind: ResourceType, edit: Any) -> None:
+    def __init__(self, translation: Translation, kind: ResourceType, edit: Any) -> None:
         self._translation, self._kind, self._edit = translation, kind, edit
         self.own = translation.own
 

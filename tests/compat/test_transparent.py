@@ -514,8 +514,8 @@ HTTPServer(("127.0.0.1", int(sys.argv[2])), Health).serve_forever()
 """A server with a gRPC health check on one port and an HTTP health check on another."""
 
 
-@pytest.mark.parametrize("is_there", [False, True])
-def test_health_checks_run_in_application_namespace(tmp_path: Path, is_there: bool) -> None:
+@pytest.mark.parametrize("is_running", [False, True])
+def test_health_checks_run_in_application_namespace(tmp_path: Path, is_running: bool) -> None:
     require_networks()
     port, admin, other = free_ports(3)
     config = ServiceConfig(service="a", ports={"main": port})
@@ -531,7 +531,7 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_there: bo
         network = OwnNetwork(config, Own((), (port,)), tmp_path)
         await network.open({})
         command = (*network.entrance, sys.executable, "-c", WELL, str(port), str(admin))
-        program = await asyncio.create_subprocess_exec(*command) if is_there else None
+        program = await asyncio.create_subprocess_exec(*command) if is_running else None
         target = Target("127.0.0.1", port)
 
         async def ask(probe: Any) -> bool:
@@ -540,7 +540,7 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_there: bo
 
         try:
             async with asyncio.timeout(within_s(10)):
-                while is_there and not await ask(probes["http"]):  # noqa: ASYNC110
+                while is_running and not await ask(probes["http"]):  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             return {name: await ask(each) for name, each in probes.items()}
         finally:
@@ -551,7 +551,7 @@ def test_health_checks_run_in_application_namespace(tmp_path: Path, is_there: bo
 
     with socket.create_server(("127.0.0.1", other)):
         told = asyncio.run(found())
-    assert told == dict.fromkeys(("tcp", "grpc", "http"), is_there) | {
+    assert told == dict.fromkeys(("tcp", "grpc", "http"), is_running) | {
         "own command": True,
         "beside": True,
     }
