@@ -47,7 +47,7 @@ async def test_failure_after_store_swap_stops_the_member(tmp_path: Path) -> None
         assert reason.kind is StopKind.DISK
         # The member stopped because of this failure, not because of a later write to the closed
         # store.
-        assert "passing swap.reopened failed" in reason.message
+        assert "fault point swap.reopened failed" in reason.message
         await node.stop()
         node = await start_again(nodes)
         assert (await get(node, b"k")).kvs[0].value == b"1"
