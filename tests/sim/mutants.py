@@ -1,9 +1,8 @@
-"""Known bugs, put in on purpose: the simulator is worth what it catches of these.
+"""Deliberately injected bugs that measure whether the simulator detects real defects.
 
-Mistakes that real implementations have made (reference: etcd, Redis-Raft, hashicorp/raft, openraft
-and others; from M21 on registries such as Eureka and Consul). Each replaces a few functions of the
-product for the time of a seed; nothing of this is in the product. `MUTANTS` has them by number;
-`planted` puts one in.
+Many occurred in real systems: etcd, Redis-Raft, hashicorp/raft and openraft, and from M21 on,
+registries such as Eureka and Consul. Each mutant patches a few product functions for the duration
+of a seed. `MUTANTS` lists them by number, and `planted` injects one.
 """
 
 from __future__ import annotations
@@ -59,13 +58,13 @@ Patches = list[AbstractContextManager[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One mistake."""
+    """An injectable bug."""
 
     number: str
     title: str
     build: Callable[[], Patches]
     profile: str
-    """The kind of seed that is to catch it."""
+    """The seed profile that should detect it."""
 
 
 MUTANTS: dict[str, Mutant] = {}
@@ -83,7 +82,7 @@ def _mutant(
 
 @contextmanager
 def planted(number: str) -> Iterator[None]:
-    """The product with this mistake in it."""
+    """Injects the mutant for the duration of the context."""
     with ExitStack() as stack:
         for context in MUTANTS[number].build():
             stack.enter_context(context)
@@ -91,19 +90,23 @@ def planted(number: str) -> Iterator[None]:
 
 
 for _number, _title, _build in (
-    ("M1", "commits entries of an old term by counting", traces.commits_old_entries_by_counting),
+    (
+        "M1",
+        "commits entries of an old term by counting replicas",
+        traces.commits_old_entries_by_counting,
+    ),
     ("M2", "reads before the term's first commit", traces.serves_reads_before_its_first_commit),
     (
         "M3",
         "changes members before the term's first commit",
         traces.accepts_a_change_before_its_first_commit,
     ),
-    ("M4", "two membership changes at once", traces.accepts_two_changes),
+    ("M4", "allows two concurrent membership changes", traces.accepts_two_changes),
     ("M5", "campaigns with a change unapplied", traces.campaigns_with_an_unapplied_change),
-    ("M6", "a confirmation counts for any read", traces.counts_confirmations_of_any_round),
+    ("M6", "accepts a read confirmation from any round", traces.counts_confirmations_of_any_round),
     ("M7", "sends its vote before the sync", traces.sends_promises_at_once),
-    ("M12", "a learner refuses to vote", traces.learner_refuses_votes),
-    ("M20", "append replies of any term count", traces.counts_acknowledgements_of_any_term),
+    ("M12", "a learner rejects vote requests", traces.learner_refuses_votes),
+    ("M20", "accepts append replies from any term", traces.counts_acknowledgements_of_any_term),
 ):
     _mutant(_number, _title)(_build)
 
@@ -121,7 +124,7 @@ def _term_after_entries() -> Patches:
     return [patch.object(MemberCore, "_encode_log", encode_log)]
 
 
-@_mutant("M9", "cuts off a damaged log")
+@_mutant("M9", "truncates a corrupt log")
 def _truncates_damage() -> Patches:
     scan = wal_scan.scan_log
 
@@ -140,7 +143,7 @@ def _truncates_damage() -> Patches:
     ]
 
 
-@_mutant("M10", "tries a failed fsync again")
+@_mutant("M10", "retries a failed fsync")
 def _retries_fsync() -> Patches:
     sync = SegmentWriter.sync
 
@@ -170,7 +173,7 @@ def _applied_index_lags() -> Patches:
     return [patch.object(machine.Machine, "seal", seal)]
 
 
-@_mutant("M13", "takes a snapshot that is older than its log")
+@_mutant("M13", "installs a snapshot that is older than its log")
 def _takes_older_snapshots() -> Patches:
     def handle(state: State, message: InstallSnapshot) -> None:
         state.follow(message.sender)
@@ -186,7 +189,7 @@ def _takes_older_snapshots() -> Patches:
     return traces.handler(InstallSnapshot, handle)
 
 
-@_mutant("M14", "watches begin anew after a snapshot was installed")
+@_mutant("M14", "watches replay their history after a snapshot is installed")
 def _watches_begin_anew() -> Patches:
     restored = WatchHub.restored
 
@@ -199,7 +202,7 @@ def _watches_begin_anew() -> Patches:
     return [patch.object(WatchHub, "restored", again)]
 
 
-@_mutant("M15", "a progress mark overtakes events")
+@_mutant("M15", "a progress notification overtakes events")
 def _marks_overtake() -> Patches:
     def progress(self: WatchStream) -> None:
         if self._watchers:
@@ -216,7 +219,7 @@ def _compaction_takes_too_much() -> Patches:
     return [patch.object(machine, "remove", remove)]
 
 
-@_mutant("M17", "an expiry of an old leader is honoured")
+@_mutant("M17", "applies an expiry proposed by a former leader")
 def _honours_old_expiries() -> Patches:
     def lease_expire(draft: Draft, payload: bytes) -> Any:
         yield from expire(draft, read_expiry(payload)[1])
@@ -225,7 +228,7 @@ def _honours_old_expiries() -> Patches:
     return [patch.dict(handlers.HANDLERS, {CommandKind.LEASE_EXPIRE: lease_expire})]
 
 
-@_mutant("M18", "a key is deleted with a lease that it has left")
+@_mutant("M18", "a key is deleted with its previous lease")
 def _keys_stay_on_old_leases() -> Patches:
     put = Draft.put
 
@@ -237,7 +240,7 @@ def _keys_stay_on_old_leases() -> Patches:
     return [patch.object(Draft, "put", and_stay)]
 
 
-@_mutant("M19", "half of the voters are a quorum")
+@_mutant("M19", "half of the voters form a quorum")
 def _half_is_enough() -> Patches:
     def majority(voters: int) -> int:
         return max(voters // 2, 1)
@@ -252,7 +255,7 @@ def _half_is_enough() -> Patches:
     ]
 
 
-@_mutant("M21", "the keeper tells the time by the wall clock")
+@_mutant("M21", "instance expiry uses the wall clock")
 def _keeps_by_the_wall_clock() -> Patches:
     tick = Keeper._tick
 
@@ -265,7 +268,7 @@ def _keeps_by_the_wall_clock() -> Patches:
     return [patch.object(Keeper, "_tick", by_the_wall)]
 
 
-@_mutant("M22", "a new leader does not give instances their time again")
+@_mutant("M22", "a new leader does not reset instance TTLs")
 def _new_leaders_do_not_renew() -> Patches:
     track = Keeper._track
 
@@ -278,7 +281,7 @@ def _new_leaders_do_not_renew() -> Patches:
     return [patch.object(Keeper, "_track", long_silent)]
 
 
-@_mutant("M23", "a feed of the registry drops a change now and then")
+@_mutant("M23", "a registry feed occasionally drops a change")
 def _feeds_drop_changes() -> Patches:
     told, heard = Feed._told, [0]
 
@@ -292,7 +295,7 @@ def _feeds_drop_changes() -> Patches:
     return [patch.object(Feed, "_told", forgetful)]
 
 
-@_mutant("M24", "a guard says that it holds, and does not")
+@_mutant("M24", "self-preservation is reported but not enforced")
 def _guards_do_not_hold() -> Patches:
     return [
         patch.object(Guard, "__contains__", lambda self, instance: False),
@@ -300,14 +303,14 @@ def _guards_do_not_hold() -> Patches:
     ]
 
 
-@_mutant("M25", "DNS answers from its cache whatever has changed")
+@_mutant("M25", "the DNS cache is never invalidated")
 def _dns_never_forgets() -> Patches:
     return [patch.object(Responder, "_revision", lambda self, basis: 0)]
 
 
-@_mutant("M26", "writes under way are proposed again as soon as the leader changes")
+@_mutant("M26", "in-flight writes are proposed again as soon as the leader changes")
 def _proposes_again_too_soon() -> Patches:
-    """Not only once the log shows what became of them."""
+    """Proposes again without waiting for the log to show the outcome."""
     follow = MemberCore._follow_raft
 
     def follow_raft(self: MemberCore) -> None:
@@ -317,7 +320,7 @@ def _proposes_again_too_soon() -> Patches:
     return [patch.object(MemberCore, "_follow_raft", follow_raft)]
 
 
-@_mutant("M27", "a login outlives its password", "users")
+@_mutant("M27", "a login remains valid after a password change", "users")
 def _logins_outlive_passwords() -> Patches:
     judge = AuthState._judge
 
@@ -329,7 +332,7 @@ def _logins_outlive_passwords() -> Patches:
     return [patch.object(AuthState, "_judge", for_ever)]
 
 
-@_mutant("M28", "a read is held against the rights before it is up to date", "users")
+@_mutant("M28", "a read is authorized before the member has caught up", "users")
 def _reads_are_permitted_too_soon() -> Patches:
     range_response = Node.range_response
 
@@ -340,12 +343,12 @@ def _reads_are_permitted_too_soon() -> Patches:
     return [patch.object(Node, "range_response", permitted_at_once)]
 
 
-@_mutant("M29", "a watch goes on when its right is taken", "users")
+@_mutant("M29", "a watch continues after its permission is revoked", "users")
 def _watches_go_on() -> Patches:
     return [patch.object(WatchService, "_check_again", lambda self: None)]
 
 
-@_mutant("M30", "nobody notices that a disk hangs", "edges")
+@_mutant("M30", "a hung disk is not detected", "edges")
 def _hung_disks_go_unnoticed() -> Patches:
     return [
         patch.object(State, "disk_hangs", property(lambda self: False)),
@@ -353,7 +356,7 @@ def _hung_disks_go_unnoticed() -> Patches:
     ]
 
 
-@_mutant("M31", "a store is believed though its page cache was lost", "edges")
+@_mutant("M31", "a store is trusted after its page cache was lost", "edges")
 def _believes_any_store() -> Patches:
     def store_trusted(self: MemberFiles) -> bool:
         return self._disk.exists(self._layout.store)
@@ -361,17 +364,17 @@ def _believes_any_store() -> Patches:
     return [patch.object(MemberFiles, "store_trusted", store_trusted)]
 
 
-@_mutant("M32", "clients may use up all files", "edges")
+@_mutant("M32", "clients can exhaust all file descriptors", "edges")
 def _keeps_no_files_back() -> Patches:
     return [patch("tests.sim.hardware.kept_back", lambda limit: Kept(0, 0))]
 
 
-@_mutant("M33", "heartbeats wait behind what clients write", "edges")
+@_mutant("M33", "heartbeats queue behind client writes", "edges")
 def _sends_all_on_one_connection() -> Patches:
     return [patch("kvstore.store.peers.outbox.LARGE", frozenset())]
 
 
-@_mutant("M34", "the shortest lease is each member's own", "edges")
+@_mutant("M34", "the minimum lease TTL depends on each member's flags", "edges")
 def _leases_follow_settings() -> Patches:
     def shortest(draft: Draft, request: bytes) -> int:
         return draft.config.min_lease_ttl_s
@@ -379,10 +382,10 @@ def _leases_follow_settings() -> Patches:
     return [patch("kvstore.store.machine.leases.shortest_to_grant", shortest)]
 
 
-@_mutant("M35", "a removed member ends before the others know of it", "edges")
+@_mutant("M35", "a removed member exits before the others learn of its removal", "edges")
 def _leaves_too_soon() -> Patches:
     async def nothing(*_: Any) -> None:
-        """Nobody asks, and nobody waits."""
+        """Skips membership propagation."""
 
     async def at_once(self: MemberNews) -> bool:
         return True
@@ -395,12 +398,12 @@ def _leaves_too_soon() -> Patches:
     ]
 
 
-@_mutant("M36", "a restored cluster has the ids of the old one", "disasters")
+@_mutant("M36", "a restored cluster reuses the old cluster's IDs", "disasters")
 def _restores_old_ids() -> Patches:
     return [patch("kvstore.store.node.data.restore._history", lambda *_: "")]
 
 
-@_mutant("M37", "whoever has lost its disk begins anew under its old id", "edges")
+@_mutant("M37", "a member that lost its disk restarts empty under its old ID", "edges")
 def _forgets_who_has_run() -> Patches:
     async def place(self: Newcomers, asker: int) -> Place:
         return Place(Standing.EMPTY)
@@ -408,7 +411,7 @@ def _forgets_who_has_run() -> Patches:
     return [patch.object(Newcomers, "place", place)]
 
 
-@_mutant("M38", "--force-new-cluster is obeyed at every start", "disasters")
+@_mutant("M38", "--force-new-cluster takes effect at every start", "disasters")
 def _always_obeys_force() -> Patches:
     async def have_leader(self: Any) -> bool:
         return False
@@ -446,7 +449,7 @@ def _saves_stale_backups() -> Patches:
     return [patch("kvstore.store.node.data.backups.catch_up", no_wait)]
 
 
-@_mutant("M42", "the leader leaves a learner to its source, however slow that is", "learners")
+@_mutant("M42", "the leader leaves a learner with its relay, however slow the relay is", "learners")
 def _learners_keep_slow_sources() -> Patches:
     def got_from_others(state: State, progress: Any, *_: Any) -> None:
         progress.helped_until = state.ticks + state.config.election_ticks

@@ -1,7 +1,7 @@
-"""The directories of the virtual disk: names as processes see them, and those that are durable.
+"""The directory tree of the virtual disk, in its visible and durable versions.
 
-Creating, renaming and removing change what processes see at once; after a power loss they count
-only if the directory was synced since, or if the crash happens to keep them.
+Creates, renames and unlinks are visible immediately. They survive a power loss only if the
+directory was synced afterward or the crash policy retains them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.sim.prng import Prng
 __all__ = ("Names",)
 
 Node = Inode | None
-"""A file; None is a directory."""
+"""A file, or None for a directory."""
 Tree = dict[str, dict[str, Node]]
 _ROOTS = ("/", ".")
 
@@ -31,7 +31,7 @@ class _Change(NamedTuple):
 
 
 class Names:
-    """The tree of one disk."""
+    """The directory tree of one disk."""
 
     def __init__(self) -> None:
         self._seen: Tree = {root: {} for root in _ROOTS}
@@ -39,7 +39,7 @@ class Names:
         self._pending: list[_Change] = []
 
     def copy(self, twin_of: Callable[[Inode], Inode]) -> Names:
-        """The same tree over the files of a copied disk."""
+        """Returns a copy of the tree that refers to the files of a copied disk."""
 
         def twin(tree: Tree) -> Tree:
             return {
@@ -58,22 +58,22 @@ class Names:
         return names
 
     def find(self, path: Path, *, durable: bool = False) -> Inode | None:
-        """The file of this name, if there is one."""
+        """Returns the file at `path`, if any."""
         tree = self._durable if durable else self._seen
         return tree.get(str(path.parent), {}).get(path.name)
 
     def exists(self, path: Path, *, durable: bool = False) -> bool:
-        """Whether a file or a directory has this name."""
+        """Returns whether a file or directory exists at `path`."""
         tree = self._durable if durable else self._seen
         return str(path) in tree or path.name in tree.get(str(path.parent), {})
 
     def list(self, directory: Path, *, durable: bool = False) -> list[str]:
-        """The names in a directory, sorted."""
+        """Returns the sorted names in a directory."""
         tree = self._durable if durable else self._seen
         return sorted(tree.get(str(directory), {}))
 
     def files(self) -> Iterator[Inode]:
-        """Every file that has a name for processes, once."""
+        """Returns an iterator over the distinct visible files."""
         seen: dict[int, Inode] = {}
         for names in self._seen.values():
             for node in names.values():
@@ -82,7 +82,7 @@ class Names:
         return iter(seen.values())
 
     def paths(self) -> Iterator[tuple[str, Inode]]:
-        """Every (path, file) that processes see, in the order of the paths."""
+        """Yields every visible (path, file) in path order."""
         for directory in sorted(self._seen):
             for name in sorted(self._seen[directory]):
                 node = self._seen[directory][name]
@@ -90,7 +90,7 @@ class Names:
                     yield f"{directory.rstrip('/')}/{name}", node
 
     def pending(self) -> list[str]:
-        """What is not durable yet, in words (for comparing disks)."""
+        """Describes the unsynced changes, for comparing disks."""
         return [
             f"{change.kind} {change.directory}/{change.name} {change.target} "
             f"{change.inode.number if change.inode else 0}"
@@ -98,17 +98,17 @@ class Names:
         ]
 
     def link(self, path: Path, node: Node) -> None:
-        """A new file, or with None a new directory."""
-        assert str(path.parent) in self._seen, f"there is no directory {path.parent}"
+        """Creates a file, or a directory if `node` is None."""
+        assert str(path.parent) in self._seen, f"directory {path.parent} does not exist"
         self._change(_Change("link", str(path.parent), path.name, inode=node))
 
     def rename(self, source: Path, target: Path) -> None:
         """Moves a file within its directory."""
-        assert source.parent == target.parent, "only within a directory"
+        assert source.parent == target.parent, "cannot rename across directories"
         self._change(_Change("rename", str(source.parent), source.name, target.name))
 
     def unlink(self, path: Path) -> None:
-        """Takes a file's name away."""
+        """Removes a file's name."""
         self._change(_Change("unlink", str(path.parent), path.name))
 
     def sync(self, directory: Path) -> None:
@@ -123,7 +123,7 @@ class Names:
         self._pending = left
 
     def power_loss(self, policy: CrashPolicy, prng: Prng, fired: Counter[str]) -> None:
-        """Leaves the durable names and those of the others that the policy keeps."""
+        """Retains the durable names and the unsynced changes that `policy` keeps."""
         if self._pending:
             kept = kept_of(self._pending, policy, prng)
             fired["name change lost"] += len(self._pending) - len(kept)

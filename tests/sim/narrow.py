@@ -1,8 +1,7 @@
-"""A link that carries little: one byte after the other, whatever they are for.
+"""A bandwidth-limited link that transmits bytes sequentially.
 
-Members keep what is large back until the other side has taken what it got
-(`kvstore.store.peers.window`). So what is small waits behind a moment's worth of that at most, and
-behind all else that is small.
+Members apply flow control to large messages (`kvstore.store.peers.window`). A small message
+therefore waits for at most one window of large data, plus all earlier small messages.
 """
 
 from __future__ import annotations
@@ -21,33 +20,33 @@ UNDER_WAY_NS: Final = int(UNDER_WAY_S * _SECOND)
 
 
 class Narrow:
-    """One direction between two machines."""
+    """One direction of a throttled link."""
 
     def __init__(self, world: World, bytes_per_s: int) -> None:
         self._world = world
         self._bytes_per_s = bytes_per_s
         self.window_bytes = int(bytes_per_s * UNDER_WAY_S)
-        """How much of what is large is under way at a time."""
+        """The maximum number of bytes of large messages in flight."""
         self._small_ns = 0
         self._large_ns = 0
-        """When all of either kind that was sent has passed."""
+        """The times at which the queued small and large messages finish transmitting."""
 
     @property
     def queue_ns(self) -> int:
-        """How long what is large waits."""
+        """The queuing delay for a large message."""
         return max(0, self._large_ns - self._world.now_ns)
 
     @property
     def small_wait_ns(self) -> int:
-        """How long what is small waits."""
+        """The queuing delay for a small message."""
         return max(0, self._small_ns - self._world.now_ns) + min(self.queue_ns, UNDER_WAY_NS)
 
     def clear(self) -> None:
-        """What was under way is lost."""
+        """Drops everything in flight."""
         self._small_ns = self._large_ns = self._world.now_ns
 
     def passed_ns(self, size_bytes: int, *, small: bool = False) -> int:
-        """When so many bytes that are sent now are through."""
+        """Queues `size_bytes` and returns the time at which their transmission completes."""
         now_ns, takes_ns = self._world.now_ns, size_bytes * _SECOND // self._bytes_per_s
         if self.queue_ns:
             self._world.fire("message waits for bandwidth")

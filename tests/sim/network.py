@@ -1,9 +1,9 @@
-"""The virtual network between members: every message is bytes, and may be late, lost or twice.
+"""The virtual peer network, which serializes messages and may delay, drop or duplicate them.
 
-Each member keeps one link to each other member, as the real transport does (`link`); a reset loses
-all that is under way on it. A link can be cut in one direction or clogged for a while.
+As in the real transport, each member has one link to every other member (`link`), and a reset loses
+everything in flight on it. Each direction can be partitioned or temporarily clogged.
 
-Snapshot files travel by the product's own transfer code over a virtual stream (`streams`).
+Snapshot files use the product's transfer code over a virtual stream (`streams`).
 """
 
 from __future__ import annotations
@@ -37,22 +37,22 @@ _REFUSED_DIAL: Final = "nobody listens there"
 
 @dataclass(frozen=True, slots=True)
 class NetworkParams:
-    """What a seed's network is like; rates are per 10,000 messages."""
+    """A seed's network behavior. Rates are per 10,000 messages."""
 
     delay_ns: tuple[int, int] = (100_000, 2 * MS)
     slow_rate: int = 0
     slow_ns: int = 50 * MS
-    """Some messages take up to this long instead."""
+    """The maximum delay of a slow message."""
     loss_rate: int = 0
     double_rate: int = 0
     replay_rate: int = 0
     reset_rate: int = 0
     damage_rate: int = 0
-    """Pieces of a snapshot transfer that arrive with a wrong bit."""
+    """The rate of snapshot chunks that arrive with a flipped bit."""
     ordered: bool = True
     """Whether messages of one connection keep their order, as over TCP."""
     capacity: int = 4096
-    """Messages under way on one link; more are dropped."""
+    """The maximum number of messages in flight on one link. Further ones are dropped."""
 
 
 class SimNetwork:
@@ -64,31 +64,31 @@ class SimNetwork:
         self.chance: Prng = world.prng.fork("network")
         self.at_url: dict[str, Process] = {}
         self.listening: dict[str, SimTransport] = {}
-        """By process name."""
+        """Listening transports by process name."""
         self.waiting: dict[str, _WaitingPort] = {}
-        """Processes that have not begun yet, by name."""
+        """The peer ports of processes that have not finished starting, by name."""
         self.calm = False
-        """True once all faults have stopped: nothing is lost, doubled or slow any more."""
+        """True once faults have stopped. Messages are then never lost, duplicated or slowed."""
         self._cut: dict[tuple[str, str], int] = {}
-        """Directions that are cut, and by how many faults at the same time."""
+        """The number of active faults that partition each direction."""
         self._clogged: dict[tuple[str, str], list[tuple[Callable[..., None], tuple[Any, ...]]]] = {}
-        """What is held up in a direction: what to call once it goes on."""
+        """The deferred deliveries in each clogged direction."""
         self._narrow: dict[tuple[str, str], Narrow] = {}
         self.transfers = Transfers(self)
 
     def of(self, process: Process) -> _ProcessNetwork:
-        """The network as one process sees it."""
+        """Returns one process's view of the network."""
         return _ProcessNetwork(self, process)
 
     # ---- faults ----------------------------------------------------------------------------
 
     def cut(self, source: str, target: str) -> None:
-        """Nothing gets through in this direction."""
+        """Blocks all traffic in one direction."""
         pair = (source, target)
         self._cut[pair] = self._cut.get(pair, 0) + 1
 
     def mend(self, source: str, target: str) -> None:
-        """Takes one `cut` back."""
+        """Undoes one call to `cut`."""
         pair = (source, target)
         left = self._cut.get(pair, 0) - 1
         if left > 0:
@@ -97,20 +97,20 @@ class SimNetwork:
             self._cut.pop(pair, None)
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Whether nothing gets through."""
+        """Returns whether the direction is blocked."""
         return (source, target) in self._cut
 
     def clog(self, source: str, target: str) -> None:
-        """What goes in this direction is held up."""
+        """Holds back traffic in one direction."""
         self._clogged.setdefault((source, target), [])
 
     def unclog(self, source: str, target: str) -> None:
-        """What was held up goes on."""
+        """Delivers the traffic that was held back."""
         for forward, args in self._clogged.pop((source, target), []):
             forward(*args)
 
     def reset(self, source: str, target: str) -> None:
-        """The connection from one to the other breaks; what is under way on it is lost."""
+        """Resets the connection from `source` to `target`, dropping messages in flight."""
         transport = self.listening.get(source)
         link = transport.link_to(target) if transport is not None else None
         if link is not None and link.connected:
@@ -118,21 +118,21 @@ class SimNetwork:
             link.disconnect("reset")
 
     def narrow(self, source: str, target: str, bytes_per_s: int) -> None:
-        """All that goes in this direction shares so much; 0: there is room for everything."""
+        """Limits the bandwidth in one direction. 0 removes the limit."""
         if bytes_per_s:
             self._narrow[source, target] = Narrow(self.world, bytes_per_s)
         else:
             self._narrow.pop((source, target), None)
 
     def heal(self, names: Sequence[str]) -> None:
-        """Between these members nothing is cut or held up any more."""
+        """Removes all partitions and clogs between these members."""
         for source in names:
             for target in names:
                 self._cut.pop((source, target), None)
                 self.unclog(source, target)
 
     def died(self, process: Process, *, notice: bool) -> None:
-        """A process is gone. With `notice` its kernel still closes its connections."""
+        """Handles a process exit. With `notice`, its kernel closes its connections."""
         self.waiting.pop(process.name, None)
         transport = self.listening.pop(process.name, None)
         if transport is not None:
@@ -145,14 +145,14 @@ class SimNetwork:
             if not self.is_cut(process.name, other.process.name):
                 other.process.later(self.delay_ns(), link.end, link.serial, "closed")
 
-    # ---- carrying --------------------------------------------------------------------------
+    # ---- delivery
 
     def narrow_place(self, source: str, target: str) -> Narrow | None:
-        """What all that goes in this direction has to pass, if there is such a place."""
+        """Returns the throttle for this direction, if any."""
         return self._narrow.get((source, target))
 
     def delay_ns(self) -> int:
-        """How long the next thing takes from one member to another."""
+        """Returns a random delay for one message between members."""
         params = self.params
         chance = self.chance
         if not self.calm and params.slow_rate and chance.below(10_000) < params.slow_rate:
@@ -161,7 +161,7 @@ class SimNetwork:
         return chance.between(*params.delay_ns)
 
     def carry(self, source: str, target: str, event: Callable[..., None], *args: Any) -> bool:
-        """Calls `event` at the other side after the delay; False if the direction is cut."""
+        """Calls `event` at the target after a delay. Returns False if the direction is blocked."""
         if (source, target) in self._cut:
             return False
         held = self._clogged.get((source, target))
@@ -184,11 +184,11 @@ class _ProcessNetwork:
         return SimTransport(self._network, self._process, local)
 
     async def wait(self, config: NodeConfig, answer: Callable[[int], Cluster]) -> _WaitingPort:
-        """Listens for a process that has not begun yet."""
+        """Opens the peer port of a process that has not finished starting."""
         return _WaitingPort(self._network, self._process, answer)
 
     async def fetch_cluster(self, url: str, asker: int = ANYBODY) -> Cluster:
-        """Asks the member behind a peer URL; raises OSError or TimeoutError."""
+        """Requests the cluster's membership from a peer URL. Raises OSError or TimeoutError."""
         network, process = self._network, self._process
         answer: asyncio.Future[bytes] = process.loop.create_future()
         target = network.at_url.get(url)
@@ -234,25 +234,25 @@ class _WaitingPort:
         self._network = network
         self._answer = answer
         self._dialers: dict[tuple[int, int], Member] = {}
-        """A peer that has dialed, by the cluster and member IDs that it expected here."""
+        """The peers that have dialed, by the cluster and member IDs that they expected."""
         network.waiting[process.name] = self
 
     def dialed_by(self, sender: LocalMember, target_id: int) -> None:
-        """A peer tries to connect, and is rejected."""
+        """Records a peer's rejected connection attempt."""
         peer = Member(sender.member_id, peer_urls=sender.config.advertise_peer_urls)
         self._dialers[sender.cluster_id, target_id] = peer
 
     async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
-        """A peer that dials this member of this cluster in time."""
+        """Waits, and returns a peer that dialed this member of this cluster, if any."""
         await asyncio.sleep(FORMER_PEERS_WAIT_S)
         return self._dialers.get((cluster_id, member_id))
 
     async def cluster(self, asker: int) -> Cluster | None:
-        """What somebody is told; None for those who look for a cluster."""
+        """Returns the response to a cluster query, or None for discovery and leader queries."""
         return None if asker in (ANYBODY, WHO_LEADS) else self._answer(asker)
 
     async def stop(self) -> None:
-        """Nobody listens there any more."""
+        """Closes the port."""
         if self._network.waiting.get(self.process.name) is self:
             del self._network.waiting[self.process.name]
 
@@ -269,34 +269,34 @@ class SimTransport:
         self.strangers: dict[int, Link] = {}
         self._left: dict[int, None] = {}
 
-    # ---- what the member asks --------------------------------------------------------------
+    # ---- PeerTransport interface
 
     async def start(self) -> None:
-        """Begins to listen, which is also when those who watch are put in place."""
+        """Starts listening and attaches the observers to the process."""
         self.network.listening[self.process.name] = self
         self.network.transfers.listen(self)
         self.process.wire_up()
 
     async def stop(self) -> None:
-        """Closes everything; the others notice."""
+        """Closes all connections and notifies the peers."""
         await self.network.transfers.close(self)
         if self.network.listening.get(self.process.name) is self:
             self.network.died(self.process, notice=True)
 
     async def cluster(self, asker: int) -> Cluster | None:
-        """What somebody is told who asks for the cluster."""
+        """Returns the response to a cluster query."""
         place = None if asker == ANYBODY else await self.local.place(asker)
         return replace(self.local.cluster(), place=place)
 
     def drop(self) -> None:
-        """Everything is gone at once."""
+        """Closes all links immediately."""
         for link in (*self.links.values(), *self.strangers.values()):
             link.close()
         self.links.clear()
         self.strangers.clear()
 
     def update(self, members: Sequence[Member]) -> None:
-        """The other members there are now; connections to others end."""
+        """Sets the current peers and closes links to former ones."""
         present = {member.id: member for member in members if member.peer_urls}
         present.pop(self.member_id, None)
         for member_id in [each for each in self.links if each not in present]:
@@ -313,14 +313,14 @@ class SimTransport:
             self.links[member_id] = link
 
     def _end_inbound(self, sender: str) -> None:
-        """What a member that is one no more has dialled here ends at once."""
+        """Closes the inbound connection of a removed member."""
         transport = self.network.listening.get(sender)
         link = transport.link_to(self.process.name) if transport is not None else None
         if link is not None and link.connected_to(self):
             link.disconnect("no member any more")
 
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
-        """Sends messages that came out of one turn together, or drops them."""
+        """Sends the messages of one loop iteration as a batch, or drops them if disconnected."""
         if not self.process.alive:
             return
         world = self.network.world
@@ -333,45 +333,45 @@ class SimTransport:
         link.send(messages)
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Hands the member what has arrived for it, which it may answer at once."""
+        """Delivers messages to the member, which may reply synchronously."""
         for message in messages:
             self.network.world.show("received", self.process, message)
         self.local.on_messages(messages)
 
     async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
-        """Sends a snapshot file with its message in front; True when the peer has it whole."""
+        """Sends a snapshot message and its file. Returns True if the peer received all of it."""
         link = self.reach(peer_id)
         if link is None:
             raise ConnectionError(f"member {peer_id:x} is not known")
         return await self.network.transfers.send(self, link, message, path)
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Asks a peer; raises OSError or TimeoutError when no answer came."""
+        """Calls a peer. Raises OSError or TimeoutError if there is no response."""
         link = self.reach(peer_id)
         if link is None or not link.connected:
             raise ConnectionError(f"not connected to member {peer_id:x}")
         return await link.call(method, payload, timeout_s)
 
     def active_since(self, peer_id: int) -> float | None:
-        """Since when (loop time) the peer has been connected; None if it is not."""
+        """Returns the loop time at which the peer connected, or None if it is disconnected."""
         link = self.links.get(peer_id)
         return link.connected_at if link is not None else None
 
     # ---- links -----------------------------------------------------------------------------
 
     def reach(self, peer_id: int) -> Link | None:
-        """The link to a member or to a stranger of this cluster."""
+        """Returns the link to a member or to an unknown peer of this cluster."""
         return self.links.get(peer_id) or self.strangers.get(peer_id)
 
     def link_to(self, name: str) -> Link | None:
-        """The link that leads to the machine of this name."""
+        """Returns the link to the named host, if any."""
         for link in (*self.links.values(), *self.strangers.values()):
             if link.target_name == name:
                 return link
         return None
 
     def refuses(self, sender: SimTransport, target_id: int) -> bool:
-        """Whether somebody may not come in (the rules of `peers.Peers.refusal`)."""
+        """Returns whether a connection is rejected, using the same rules as the real transport."""
         if sender.local.cluster_id != self.local.cluster_id or target_id != self.member_id:
             return True
         sender_id = sender.member_id
@@ -382,7 +382,7 @@ class SimTransport:
         return not self.local.admits(sender_id, sender.local.config.advertise_peer_urls)
 
     def connected_by(self, sender: SimTransport) -> None:
-        """A peer has shaken hands: it can be dialled back."""
+        """Dials back to a peer that has completed its handshake."""
         link = self.reach(sender.member_id)
         if link is None:
             urls = sender.local.config.advertise_peer_urls
@@ -391,7 +391,7 @@ class SimTransport:
             link.nudge()
 
     def disconnected_by(self, sender_id: int) -> None:
-        """A peer's connection is gone; a stranger is forgotten with it."""
+        """Handles a closed inbound connection, and discards the link if the peer is unknown."""
         stranger = self.strangers.pop(sender_id, None)
         if stranger is not None:
             stranger.close()
@@ -399,7 +399,7 @@ class SimTransport:
     async def answer(
         self, link: Link, serial: int, number: int, method: str, payload: bytes
     ) -> None:
-        """Answers a peer's question."""
+        """Handles a peer RPC and sends the response."""
         handler = self.local.answers.get(method)
         value, failure = b"", None
         if handler is None:

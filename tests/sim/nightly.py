@@ -1,11 +1,11 @@
-"""Every long proof, for as long as there is time; what was interrupted goes on the next time.
+"""Runs the long test stages within a time limit, and resumes interrupted stages on the next run.
 
-`python -m tests.sim.nightly --minutes 90` spends half of the time on fresh seeds of the simulator.
-The other stages share the rest: the one whose last full run is oldest comes first. Stages that are
-named are run alone. Without `--minutes` each comes to its end.
+`python -m tests.sim.nightly --minutes 90` spends half of the time on new simulator seeds. The other
+stages share the rest, starting with the one whose last full run is oldest. If stages are named,
+only those run. Without `--minutes`, every stage runs to completion.
 
-How far a stage has come, and its counts, are in a directory of its own below `--counts`. A full run
-is noted in docs/internals/reliability.md. Any failure fails the whole.
+Each stage stores its progress and counters in its own directory under `--counts`. Full runs are
+recorded in docs/internals/reliability.md. Any failure fails the whole run.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = ("main",)
 
 _SEEDS_SHARE = 0.5
 _SEEDS_A_MINUTE = 1_000
-"""More than any machine runs, so that each run has seeds of its own."""
+"""More seeds per minute than any host can run, so that runs never share a seed."""
 _MIX = {
     "long": 2,
     "short": 6,
@@ -45,7 +45,7 @@ _MIX = {
     "growth": 1,
     "learners": 1,
 }
-"""How many seeds of each profile are run in turn."""
+"""The number of seeds of each profile per round."""
 _ENOUGH = {
     "long": 60,
     "short": 300,
@@ -56,16 +56,16 @@ _ENOUGH = {
     "growth": 30,
     "learners": 30,
 }
-"""After so many seeds a kind of fault that never came up is a failure; after fewer it is chance,
-and the run was no full one."""
+"""The seeds per profile that make a full run. Only then is a fault kind that never fired a
+failure."""
 _TOO_FEW = "too few"
 _TIMES = "8"
-"""So much more the properties try than at a change."""
+"""The effort multiplier for property tests, relative to a normal test run."""
 _PYTEST = (sys.executable, "-m", "pytest", "-q", "--timeout", "0", "-p", "tests.support.pieces")
 
 
 def _commit() -> str:
-    """What is tested: HEAD, whether there are changes that it lacks, and which build of it."""
+    """Describes the code under test: the commit, any uncommitted changes, and the build."""
     git = ("git", "-C", str(nights.PAGE.parent))
     head = subprocess.run([*git, "rev-parse", "--short=8", "HEAD"], capture_output=True, text=True)
     code = ("--", ":/kvstore", ":/raft", ":/tests")
@@ -75,7 +75,7 @@ def _commit() -> str:
 
 
 def _finish(stage: Stage, directory: Path) -> None:
-    """Notes a full run, if this was the end of one."""
+    """Records a full run if the stage is complete."""
     progress = Progress.read(directory / PROGRESS)
     if not progress.whole:
         return
@@ -95,7 +95,8 @@ def _finish(stage: Stage, directory: Path) -> None:
 
 
 def _jobs(*, endless: bool) -> Iterator[Job]:
-    """Seeds of all profiles in turn. Unless `endless`, each profile stops once it has enough."""
+    """Yields seeds of all profiles in rotation. Unless `endless`, each profile stops at its
+    quota."""
     seed = int(time.time() // 60) * _SEEDS_A_MINUTE
     print(f"seeds from {seed}", flush=True)
     left = dict(_ENOUGH)
@@ -108,7 +109,8 @@ def _jobs(*, endless: bool) -> Iterator[Job]:
 
 
 def _seeds(directory: Path, until: float) -> bool:
-    """Fresh seeds until the time is up, or until there are enough; True if all held."""
+    """Runs new seeds until the deadline, or up to the quotas if there is none. Returns True if all
+    pass."""
     began, commit = time.time(), _commit()
     shutil.rmtree(directory, ignore_errors=True)
     os.environ[counts.VARIABLE] = str(directory)
@@ -131,31 +133,31 @@ def _seeds(directory: Path, until: float) -> bool:
 
 
 def _judged(campaign: Campaign) -> str:
-    """Counts a profile's seeds, says what is wrong with them, and how they ended."""
+    """Records a profile's counters, prints its failures, and returns its result."""
     campaign.count()
     print(campaign, flush=True)
     for each in campaign.void:
-        print(f"too little succeeded: {each}", flush=True)
+        print(f"too few successful operations: {each}", flush=True)
     are_enough = len(campaign.outcomes) >= _ENOUGH[campaign.profile]
     silent = campaign.silent() if are_enough else []
     if silent:
-        print(f"never happened: {', '.join(silent)}", flush=True)
+        print(f"faults that never fired: {', '.join(silent)}", flush=True)
     if campaign.failed or campaign.void or silent:
         return "failed"
     return "passed" if are_enough else _TOO_FEW
 
 
-# ---- the tests' stages --------------------------------------------------------------------------
+# ---- pytest stages
 
 
 def _tests(stage: Stage, directory: Path, until: float) -> bool:
-    """Goes on with a stage until the time is up; True if nothing failed."""
+    """Resumes a stage until the deadline. Returns True if nothing failed."""
     file = directory / PROGRESS
     if Progress.read(file).whole:
         shutil.rmtree(directory)
     piece = directory / f"{time.time_ns()}"
     tonight = os.environ.get(night.VARIABLE, f"{time.time() // 86_400:.0f}")
-    print(f"{stage.name}: what fails is repeated with {night.VARIABLE}={tonight}", flush=True)
+    print(f"{stage.name}: reproduce failures with {night.VARIABLE}={tonight}", flush=True)
     more = {night.VARIABLE: tonight, effort.VARIABLE: _TIMES, counts.VARIABLE: str(piece)}
     if stage.processes == 1:
         more[QUIET] = "1"
@@ -165,14 +167,14 @@ def _tests(stage: Stage, directory: Path, until: float) -> bool:
         subprocess.Popen(command, env={**os.environ, **more}) for _ in range(stage.processes)
     ]
     codes = {process.wait() for process in running}
-    # A process that begins late may find that the other one has done everything.
+    # A process that starts late may find no tests left to run.
     if pytest.ExitCode.NO_TESTS_COLLECTED in codes and Progress.read(file).wanted:
         codes.remove(pytest.ExitCode.NO_TESTS_COLLECTED)
     return codes <= {pytest.ExitCode.OK}
 
 
 def _chosen(names: list[str]) -> list[Stage]:
-    """The stages to run: those that are named, or all, and first whose last full run is oldest."""
+    """Returns the named stages, or all stages ordered by their last full run, oldest first."""
     if names:
         return [stage for name in names for stage in STAGES if stage.name == name]
     last = nights.last_runs()
@@ -182,15 +184,20 @@ def _chosen(names: list[str]) -> list[Stage]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command line; the exit code is 1 if anything failed."""
+    """Runs the command. Returns 1 if anything failed."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim.nightly", description=__doc__)
     parser.add_argument("--minutes", type=float, default=float("inf"))
     parser.add_argument("--counts", type=Path, default=Path("counts"))
     names = [stage.name for stage in STAGES]
-    parser.add_argument("stages", nargs="*", metavar="STAGE", help=f"of {', '.join(names)}")
+    parser.add_argument(
+        "stages",
+        nargs="*",
+        metavar="STAGE",
+        help=f"stages to run: {', '.join(names)} (default: all)",
+    )
     options = parser.parse_args(arguments)
     if unknown := sorted({*options.stages} - {*names}):
-        parser.error(f"no stage is called {', '.join(unknown)}: there are {', '.join(names)}")
+        parser.error(f"unknown stage {', '.join(unknown)}; choose from {', '.join(names)}")
     began = time.time()
     until = began + 60 * options.minutes
     good = True
@@ -206,7 +213,7 @@ def main(arguments: list[str] | None = None) -> int:
         _finish(stage, directory)
         print(f"{stage.name}: {Progress.read(directory / PROGRESS)}", flush=True)
         if not held:
-            print(f"{stage.name} has FAILED", flush=True)
+            print(f"{stage.name} FAILED", flush=True)
         good &= held
     return 0 if good else 1
 

@@ -1,8 +1,7 @@
-"""Each stage's last full run, as a table in docs/internals/reliability.md that the nightly
-rewrites.
+"""Reads and updates the table of last full runs in docs/internals/reliability.md.
 
-The table is the only record: what the page says and what was run cannot differ. A stage without a
-row never came to its end.
+The table is the only record, so the documentation always matches what was run. A stage without a
+row has never completed.
 """
 
 from __future__ import annotations
@@ -22,35 +21,35 @@ _HEAD: Final = (
 
 
 class FullRun(NamedTuple):
-    """A run in which every test of a stage came to its end, and held."""
+    """A run in which every test of a stage completed and passed."""
 
     stage: str
     day: str
-    """As 2026-12-22: the last one of a run in pieces."""
+    """The ISO date of the run, or of its last part if it was resumed."""
     commit: str
-    """Or the first and the last one."""
+    """The commit, or the first and last commits of a resumed run."""
     minutes: str
     tried: str
 
 
 def _split(page: str) -> tuple[str, str, str]:
-    """What is before the table's rows, the rows, and what is behind them."""
+    """Splits the page into the text before the table's rows, the rows, and the text after them."""
     before, head, rest = page.partition(_HEAD)
-    assert head, f"{PAGE} has lost the table of last full runs"
+    assert head, f"cannot find the table of last full runs in {PAGE}"
     rows = re.match(r"(?:\|.*\n)*", rest)
     assert rows is not None
     return before + head, rows.group(), rest[rows.end() :]
 
 
 def last_runs(page: Path = PAGE) -> dict[str, FullRun]:
-    """By stage; one that is missing never came to its end."""
+    """Returns the last full run of each stage that has one."""
     rows = _split(page.read_text(encoding="utf-8"))[1].splitlines()
     runs = (FullRun(*(cell.strip() for cell in row.strip("|").split("|"))) for row in rows)
     return {run.stage: run for run in runs}
 
 
 def note(run: FullRun, page: Path = PAGE) -> None:
-    """Puts the run in the place of the stage's last one."""
+    """Replaces the stage's row with this run."""
     before, _, behind = _split(page.read_text(encoding="utf-8"))
     runs = {**last_runs(page), run.stage: run}
     in_order = (runs[stage.name] for stage in STAGES if stage.name in runs)

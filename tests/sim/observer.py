@@ -1,8 +1,8 @@
-"""What an invariant is: an observer of the simulated cluster that may object.
+"""The base class of invariants, which observe the simulated cluster.
 
-The kernel calls the hooks below on every invariant it was given, in order. A hook that sees a
-promise broken raises `Violated`, which ends the seed. Invariants keep books of their own and
-trust none of the product's checks; they never change anything they are shown.
+The kernel calls each hook on every registered invariant in order. A hook that detects a violation
+raises `Violated`, which ends the seed. Invariants track their own state, do not rely on the
+product's checks, and never modify what they observe.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ __all__ = ("Invariant", "Violated")
 
 
 class Violated(AssertionError):  # noqa: N818 - a verdict, named as one reads it
-    """A promise was broken: `number` says which, `sentence` how, with ids, indexes and terms."""
+    """An invariant violation. `number` identifies the invariant, and `sentence` gives the
+    details."""
 
     def __init__(self, number: str, sentence: str) -> None:
         super().__init__(f"{number}: {sentence}")
@@ -33,90 +34,91 @@ class Violated(AssertionError):  # noqa: N818 - a verdict, named as one reads it
         self.sentence = sentence
 
     def __reduce__(self) -> tuple[type[Violated], tuple[str, str]]:
-        """Travels from one process to another."""
+        """Supports pickling, so that workers can return violations."""
         return (Violated, (self.number, self.sentence))
 
 
 class Invariant:
-    """One promise, watched over a whole seed; every hook is a no-op until overridden.
+    """A property checked throughout a seed. Hooks do nothing unless overridden.
 
-    The letters say when a hook is called: T after a step, A at an apply, R at a restart, E at the
+    The letters show when a hook is called: T after a step, A on apply, R on a restart, and E at the
     end of a phase.
     """
 
     number: ClassVar[str] = "I0"
     title: ClassVar[str] = ""
-    """The promise in one sentence."""
+    """A one-line statement of the property."""
     source: ClassVar[str] = ""
-    """Where it comes from: a section of Raft's thesis, or an issue of another system."""
+    """Its origin, such as a section of the Raft thesis or another system's issue."""
 
     def __init__(self, world: World) -> None:
         self.world = world
 
     def violated(self, sentence: str) -> Violated:
-        """The exception to raise: `raise self.violated("...")`."""
+        """Returns the exception to raise: `raise self.violated("...")`."""
         return Violated(self.number, sentence)
 
     def stepped(self, p: Process) -> None:
-        """T: a process did something in a loop iteration."""
+        """T: a process did work in a loop iteration."""
 
     def changed(self, p: Process) -> None:
-        """T: like `stepped`, but only when Raft or the state machine looks different since.
+        """T: like `stepped`, but only if Raft or state machine state has changed.
 
-        For whatever follows from role, term, vote, leader, configuration, the log and its
-        indexes, or the revisions; most steps change none of these.
+        Use it for checks of the role, term, vote, leader, configuration, log, indexes or revisions.
+        Most steps change none of these.
         """
 
     def sent(self, p: Process, message: Message) -> None:
-        """T: a Raft message leaves a process."""
+        """T: a process sent a Raft message."""
 
     def received(self, p: Process, message: Message) -> None:
-        """T: a Raft message has reached a process, which looks at it in its next turn."""
+        """T: a process received a Raft message, which it handles in its next iteration."""
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
         """A: a batch of entries was committed to the store of a process."""
 
     def installed(self, p: Process, index: int, term: int) -> None:
-        """A: a snapshot as of (index, term) replaced the state of a process."""
+        """A: a process installed a snapshot at (index, term)."""
 
     def started(self, p: Process) -> None:
-        """R: recovery is done, the node runs; `p.start` holds what the disk remembered."""
+        """R: a process finished recovery. `p.start` holds the recovered state."""
 
     def stopped(self, p: Process, why: str) -> None:
-        """R: a crash, kill or power loss ended a process, or it ended by itself."""
+        """R: a process crashed, was killed, lost power or exited."""
 
     def invoked(self, op: Operation) -> None:
         """T: a client sent a request."""
 
     def completed(self, op: Operation) -> None:
-        """T: a client got its answer, or gave up on one."""
+        """T: a client received a response or timed out."""
 
     def watched(self, record: WatchRecord, response: WatchResponse) -> None:
-        """T: a watch response reached a client; `record.responses` ends with it."""
+        """T: a client received a watch response, now the last of `record.responses`."""
 
     def lease_event(self, kind: str, lease_id: int, ttl_s: float, p: Process) -> None:
-        """T: a client was told that a lease is "granted", "renewed" or "revoked"."""
+        """T: a client learned that a lease was "granted", "renewed" or "revoked"."""
 
     def registry_asked(self, call: Call) -> None:
-        """T: a client asks the registry to change something, or says that it is alive."""
+        """T: a client sent a registry write or heartbeat."""
 
     def registry_told(self, call: Call) -> None:
-        """T: it has its answer, or has given up."""
+        """T: a registry write or heartbeat completed or timed out."""
 
     def registry_read(self, p: Process, reading: Reading) -> None:
-        """T: the registry, or its DNS, has answered a question."""
+        """T: the registry or its DNS front end served a lookup."""
 
     def registry_watched(self, watch: Watch, answer: WatchAnswer) -> None:
-        """T: a response of a registry watch has reached its client."""
+        """T: a client received a registry watch response."""
 
     def registry_past(self, past: Past) -> None:
-        """T: the registry has told its history."""
+        """T: the registry served a history request."""
 
     def used(self, use: Use) -> None:
-        """T: a user has got something that takes rights."""
+        """T: a user completed an access that requires permissions."""
 
     def backup_saved(self, p: Process, backup: Backup) -> None:
         """T: a client has received a complete backup from this process."""
 
     def phase_ended(self, name: str) -> None:
-        """E: the phase "safety", "liveness" (with a registry "silence", too) or "end" is over."""
+        """E: the phase "safety", "liveness", "silence" (registry seeds only) or "end" has
+        finished."""

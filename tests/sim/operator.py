@@ -1,8 +1,8 @@
-"""The cluster's operator: keeps as many members as are wanted, and replaces those that are lost.
+"""A simulated operator that maintains the desired cluster size and replaces lost members.
 
-Looks at what is, and takes one step towards what should be, through the API like anybody: adds a
-learner, starts its machine, promotes it, removes who is too much or cannot come back. So a
-request whose outcome stayed unknown is no trouble: the next look shows what became of it.
+It is a reconciliation loop over the public API. Each step adds a learner, starts its host, promotes
+it, or removes a surplus or unrecoverable member. Requests with unknown outcomes need no special
+handling, because the next iteration observes their effect.
 """
 
 from __future__ import annotations
@@ -26,33 +26,34 @@ _SMALLEST, _LARGEST = 1, 7
 
 
 class Operator:
-    """One operator for the whole seed."""
+    """The membership reconciler of a seed."""
 
     def __init__(self, cluster: Cluster, clients: Clients) -> None:
         self.cluster = cluster
         self.stopped = False
         self.paused = False
         self.waits = False
-        """Whether a change of the members may be under way."""
+        """Whether a membership request is in flight."""
         self.wanted = cluster.params.nodes
-        """How many voters there should be."""
+        """The desired number of voters."""
         self._fewest = max(_SMALLEST, cluster.params.nodes - cluster.params.shrinks_by)
         self.to_replace: dict[int, None] = {}
-        """Members that are to leave although nothing is wrong with them."""
+        """Healthy members that are scheduled for replacement."""
         self.before_promotion: Callable[[Process], None] | None = None
-        """Called once, with the learner that is to become a voter."""
+        """Called once with the next learner that is about to be promoted."""
         self.after_removal: Callable[[], None] | None = None
-        """Called once, when a member has been removed."""
+        """Called once after the next member removal."""
         self._clients = clients
         self._chance = cluster.world.prng.fork("operator")
         run_script(cluster.world, clients.door, self._work())
 
     def stop(self) -> None:
-        """No further step."""
+        """Stops reconciling."""
         self.stopped = True
 
     def churn(self, what: str = "") -> bool:
-        """Decides on a change of the membership, or on this one; False if one is under way."""
+        """Schedules the given membership change, or a random one. Returns False if one is in
+        progress."""
         cluster, chance = self.cluster, self._chance
         voters = [m for m in cluster.members().values() if not m.is_learner]
         if not voters or len(voters) != self.wanted or self.to_replace:
@@ -66,7 +67,7 @@ class Operator:
             self.to_replace[chance.pick(voters).id] = None
         return True
 
-    # ---- the work --------------------------------------------------------------------------
+    # ---- reconciliation
 
     def _work(self) -> Script:
         while not self.stopped:
@@ -92,7 +93,7 @@ class Operator:
                     after()
 
     def _next_step(self) -> tuple[str, Any, str] | None:
-        """What to ask for, if anything; machines that are missing are started on the way."""
+        """Returns the next request, if any. Starts the hosts of new members as a side effect."""
         cluster = self.cluster
         members = cluster.members()
         voters = [m for m in members.values() if not m.is_learner]
@@ -139,7 +140,7 @@ class Operator:
         return "MemberAdd", add, f"adds {name}"
 
     def _machine_of(self, url: str) -> Process:
-        """The machine behind a member's address; set up now if nobody has yet."""
+        """Returns the host at a peer URL, creating it if needed."""
         process = self.cluster.network.at_url.get(url)
         if process is None:
             name = url.removeprefix("http://").partition(":")[0]
@@ -147,7 +148,7 @@ class Operator:
         return process
 
     def _launch(self, process: Process) -> None:
-        """Starts a machine that is to join, told of the members that there are now."""
+        """Starts a joining host with the current member list."""
         names = [
             member.peer_urls[0].removeprefix("http://").partition(":")[0]
             for member in self.cluster.members().values()

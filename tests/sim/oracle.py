@@ -1,12 +1,12 @@
-"""The oracle: every answer that a client got, held against the history of the log.
+"""The oracle, which checks every client response against the committed history.
 
-After openraft's fuzzer. Per answer: no phantom values, the newest pair and no other (predecessor
-chain), absence where there was nothing (absence floor), the written where it was said to be
-(durability). Per session: revisions never go back, and a client reads its own writes. Per
-entry: one request stands at one place of the log only.
+It is modeled on openraft's fuzzer. A response must contain no phantom values, the latest version of
+each key (predecessor chain) and no absent keys (absence floor), and a write must appear at its
+reported revision (durability). Within a session, revisions are monotonic and a client reads its own
+writes. Each request appears in the log at most once.
 
-Needs no search: etcd's answers carry the revision they are true at. It trusts the order of the
-history, which `tests.linear` judges by itself from what clients saw.
+No search is needed, because etcd responses carry their revision. The oracle trusts the order of the
+history, which `tests.linear` checks independently from the clients' observations.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ __all__ = ("Oracle",)
 
 
 class Oracle(Invariant):
-    """Answers that are ahead of what anybody has applied wait until somebody has."""
+    """Checks each response once some process has applied its revision."""
 
     number = "oracle"
-    title = "Every answer is one that the history of the log gives."
+    title = "Every response is consistent with the committed history."
     source = "openraft tests-turmoil"
 
     def __init__(self, world: World) -> None:
@@ -50,12 +50,12 @@ class Oracle(Invariant):
         self._canon = canon_of(world)
         self._written: set[bytes] = set()
         self._session: dict[int, int] = {}
-        """Client → the highest revision it has been told linearizably."""
+        """The highest revision that each client has received in a linearizable response."""
         self._waiting: list[Operation] = []
         self._places: dict[int, int] = {}
-        """Request id → its index in the log."""
+        """The log index of each request ID."""
         self.judged = 0
-        """Answers that were compared; a seed with few of them has shown little."""
+        """The number of responses checked. A seed with few of them proves little."""
 
     # ---- the log ---------------------------------------------------------------------------
 
@@ -66,7 +66,7 @@ class Oracle(Invariant):
                 first = self._places.setdefault(request_id, item.entry.index)
                 if first != item.entry.index:
                     raise self.violated(
-                        f"request {request_id:x} stands in the log at {first} and at "
+                        f"request {request_id:x} appears in the log at both {first} and "
                         f"{item.entry.index}"
                     )
         if self._waiting:
@@ -87,7 +87,7 @@ class Oracle(Invariant):
             before = self._session.get(op.client, 0)
             if op.response.revision < before:
                 raise self.violated(
-                    f"client {op.client} was at revision {before} and is answered at "
+                    f"client {op.client} was at revision {before}, but received revision "
                     f"{op.response.revision}: {request!r:.200}"
                 )
             self._session[op.client] = op.response.revision
@@ -98,12 +98,12 @@ class Oracle(Invariant):
             return
         op = self._waiting[0]
         raise self.violated(
-            f"{len(self._waiting)} answers speak of revisions that nobody has, the first to "
-            f"client {op.client} of revision {op.response.revision}; the history ends at "
+            f"{len(self._waiting)} responses have revisions that were never applied, starting "
+            f"with revision {op.response.revision} for client {op.client}; the history ends at "
             f"{self._canon.last_revision}"
         )
 
-    # ---- judging ---------------------------------------------------------------------------
+    # ---- checks
 
     def _judge_or_wait(self, op: Operation) -> None:
         if op.response.revision > self._canon.last_revision:
@@ -127,7 +127,7 @@ class Oracle(Invariant):
             if told.count != len(expected):
                 raise self.violated(
                     f"client {op.client} counted {told.count} in {request!r} at revision "
-                    f"{revision}, there were {len(expected)}"
+                    f"{revision}, expected {len(expected)}"
                 )
             return
         if request.limit:
@@ -143,7 +143,7 @@ class Oracle(Invariant):
         for kv in found:
             if kv not in expected:
                 if kv.value not in self._written:
-                    return f"{kv} is a phantom, nobody ever wrote it"
+                    return f"{kv} is a phantom that no client wrote"
                 return f"{kv} was not there; the history has {expected[:4]}"
         missing = [kv for kv in expected if kv not in found]
         return f"{missing[:3]} is missing" if missing else "the order is wrong"
@@ -164,8 +164,8 @@ class Oracle(Invariant):
                 for event in events
             ):
                 raise self.violated(
-                    f"client {op.client} was told that {put!r:.200} took effect at revision "
-                    f"{revision}, where the history has {events[:3]}"
+                    f"client {op.client} received confirmation that {put!r:.200} took effect at "
+                    f"revision {revision}, but the history has {events[:3]}"
                 )
 
     def _judge_delete(self, op: Operation, request: Delete, told: Response) -> None:
@@ -174,7 +174,7 @@ class Oracle(Invariant):
             for event in self._canon.events.get(told.revision, ())
         )
         left = list(self._pairs(request.key, request.end, told.revision))
-        # One that deleted nothing is answered at the revision of some other request.
+        # A delete that matched no keys returns the revision of an earlier request.
         if left or (told.deleted and happened != told.deleted):
             raise self.violated(
                 f"client {op.client} deleted {told.deleted} of {request!r} at revision "
@@ -194,7 +194,7 @@ class Oracle(Invariant):
         for answer in told.parts:
             for kv in answer.kvs:
                 known = self._canon.state_of_key(kv.key, kv.mod)
-                # A pair that the transaction itself replaced again was never visible outside.
+                # A pair that the transaction itself overwrote does not appear in the history.
                 if known != kv and kv.mod != told.revision:
                     raise self.violated(
                         f"client {op.client} saw {kv} in a transaction of revision "

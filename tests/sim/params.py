@@ -1,8 +1,8 @@
-"""Everything that a seed decides before anything happens: a different swarm each time.
+"""The parameters that a seed draws before it runs (swarm testing).
 
-Each parameter is drawn from a stream of its own, so that adding one changes no other. Legal but
-rare choices of the product's bounds (one entry per batch, buffers of four) are drawn, too; they
-are put in place for the time of the seed (`overridden`).
+Each group of parameters has its own random stream, so adding one does not change the others. Seeds
+also draw valid but extreme values for the product's limits, such as one entry per batch, which
+`overridden` applies for the duration of the seed.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ PROFILES: Final = {
     "learners": 3_000,
     "canary": 2_000,
 }
-"""Ticks of the safety phase by profile."""
+"""The length of the safety phase in ticks, by profile."""
 
 CRASH_KINDS: Final = ("kill", "power loss", "crash at operation", "crash at point", "restart")
 FAULT_KINDS: Final = {
-    # What happens, and how often at most in 1,000 ticks (10 s).
+    # The maximum rate of each fault kind per 1,000 ticks (10 s).
     "kill": 1.5,
     "power loss": 1.5,
     "crash at operation": 2.0,
@@ -89,22 +89,22 @@ EDGE_KINDS: Final = {
     "other settings": 2.0,
     "lost removal": 0.5,
 }
-"""Machines that are half dead, and bad moments; in seeds of their own (`edges`)."""
+"""Gray failures and badly timed faults, used only in the `edges` profile."""
 STALL_KINDS: Final = {"leader stall": 1.5, "slow defragment": 1.5}
 """Faults that delay renewals and backups, in the profile `stalls`."""
 SHORT_DISKS: Final = "short disks"
-"""A kind of fault beside those above: most seeds know nothing of it."""
+"""An additional fault kind that only some seeds enable."""
 MIN_FREE_BYTES: Final = 256 * 1024
 ENOUGH_FREE_BYTES: Final = 320 * 1024
-"""The product's bounds for free space, scaled as its log is."""
+"""The product's free space thresholds, scaled down like its log."""
 _CALM: Final = ("transfer leader", "campaign", "defragment", "snapshot", "membership", "wall clock")
-"""Not faults, but disturbances."""
+"""Disruptive operations that are not faults."""
 
 _MENDS_ITSELF: Final = (
     *("kill", "power loss", "restart", "pause", "isolate", "isolate leader", "partial", "reset"),
     *("transfer leader", "snapshot", "defragment"),
 )
-"""Faults after which everybody is there again, with all that was on the disks."""
+"""Faults from which all members recover with their data intact."""
 DISASTERS: Final = ("restore", "force", "force by mistake")
 
 _CHOICES: Final[dict[str, tuple[int, ...]]] = {
@@ -113,7 +113,7 @@ _CHOICES: Final[dict[str, tuple[int, ...]]] = {
     "sweep.one_revision": (1_000, 10_000),
     "snapshot.now": (500, 5_000),
 }
-"""How often the program takes its rare ways, per 10,000 questions, in seeds where it does."""
+"""The rates of rare code paths per 10,000 decisions, in seeds that enable them."""
 
 _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", (0.1, 0.3)),
@@ -156,11 +156,11 @@ _RARE_IN_REGISTRY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.registry.limits.WATCH_PROGRESS_S", (0.2, 1.0)),
 )
 _ALWAYS: Final = (
-    # Only a count of long turns, and here a turn takes no time.
+    # The watchdog only counts long iterations, and simulated iterations take no time.
     ("kvstore.store.node.loop._WATCHDOG_S", 2.0),
-    # Only in seeds with short disks does a member look at the space that is left.
+    # Members check free space only in seeds with the "short disks" fault.
     ("kvstore.store.node.data.free_space.MIN_FREE_DISK_BYTES", 0),
-    # Here no disk is slower than a second, and few seeds last longer than what one may take.
+    # Simulated disks respond within a second, and few seeds outlast the default timeout.
     ("kvstore.store.node.timing.DISK_PATIENCE_S", 1.5),
 )
 
@@ -178,7 +178,7 @@ class Params:
     iteration_ns: int = 50 * US
     slow_disk_per_mille: int = 0
     network: NetworkParams = field(default_factory=NetworkParams)
-    # What the members are told.
+    # Member configuration.
     snapshot_count: int = 10_000
     snapshot_min_wal_bytes: int = 64 * 1024**2
     catchup_entries: int = 5_000
@@ -187,22 +187,22 @@ class Params:
     watch_progress_interval_s: float = 600.0
     hash_check_s: float = 60.0
     bounds: dict[str, Any] = field(default_factory=dict)
-    """Bounds of the product that this seed sets otherwise: dotted name → value."""
+    """Overrides of the product's limits, by dotted name."""
     choices: dict[str, int] = field(default_factory=dict)
-    """How often the program takes which rare way, per 10,000 questions."""
-    # Faults: how often in 1,000 ticks.
+    """The rate of each rare code path per 10,000 decisions."""
+    # Fault rates per 1,000 ticks.
     rates: dict[str, float] = field(default_factory=dict)
     clock_rates_percent: tuple[int, ...] = (100,)
     shrinks_by: int = 1
-    """How many members fewer than at first there may be at some time."""
+    """The maximum number of voters by which the cluster may shrink."""
     within_atlas: bool = True
-    """Whether damage leaves a clean quorum; without one, only safety is demanded."""
+    """Whether corruption must leave an intact quorum. If not, only safety is required."""
     down_ns: tuple[int, int] = (100 * MS, 5_000 * MS)
     """How long a member that crashed stays down."""
     narrow_end: int = 0
-    """Bytes per second that links carry even when all else is well; 0: as much as there is."""
+    """The link bandwidth in bytes per second during the liveness phase. 0 means unlimited."""
     disaster: str = ""
-    """How the cluster ends in the middle of the seed; see `tests.sim.disasters`."""
+    """The disaster recovery scenario; see `tests.sim.disasters`."""
     grows_to: int = 0
     """The number of voters that a single member grows to; see `tests.sim.topologies`."""
     learners: int = 0
@@ -216,7 +216,7 @@ class Params:
     compactor: bool = True
     client_delay_ns: tuple[int, int] = (100 * US, 2 * MS)
     client_loss_rate: int = 0
-    """Requests or answers lost, per 10,000."""
+    """Lost requests or responses per 10,000."""
     client_timeout_ns: int = 3_000 * MS
     busy_think_ns: int = 20 * MS
     quiet_think_ns: int = 3_000 * MS
@@ -224,7 +224,7 @@ class Params:
     value_bytes: int = 16
     serializable: bool = True
     stop_traffic_early: bool = False
-    # The service registry; without registrants nobody uses it.
+    # The service registry, which is unused if there are no registrants.
     registrants: int = 0
     registry_services: int = 2
     registry_watchers: int = 2
@@ -235,7 +235,7 @@ class Params:
     grace_s: tuple[int, int] = (0, 5)
     guard_window_s: int = 5
     guard_hold_s: int = 8
-    # Users with rights that change; without any, authentication is never on.
+    # Users with changing permissions. Without users, authentication stays disabled.
     users: int = 0
     user_keys: int = 4
     user_think_ns: int = 150 * MS
@@ -243,24 +243,22 @@ class Params:
 
     @property
     def election_ms(self) -> int:
-        """The election timeout."""
         return 10 * self.heartbeat_ms
 
     @property
     def election_ns(self) -> int:
-        """The same in nanoseconds."""
         return self.election_ms * MS
 
     @property
     def safety_ns(self) -> int:
-        """How long the safety phase is."""
+        """The duration of the safety phase."""
         return self.ticks * TICK
 
 
 def draw(seed: int, profile: str = "long") -> Params:
-    """The parameters of a seed."""
+    """Draws the parameters of a seed."""
     if profile in _VARIANTS:
-        # A long seed, cut short: one that others know stays as it is.
+        # Derive the variant from a shortened long seed, so that existing seeds do not change.
         params = draw(seed, "long")
         params.profile, params.ticks = profile, PROFILES[profile]
         _VARIANTS[profile](params, Prng(seed).fork(profile))
@@ -320,7 +318,7 @@ def _members(params: Params, chance: Prng) -> None:
     params.wal_segment_bytes = chance.pick((8, 16, 64)) * 1024
     log = chance.fork("log")
     if log.chance(2, 3):
-        # Otherwise hardly anybody would need a snapshot: the log on disk serves them.
+        # Otherwise followers catch up from the log on disk and rarely need a snapshot.
         params.choices["log.forgotten"] = 10_000
     if log.chance(1, 4):
         params.bounds["kvstore.store.node.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
@@ -328,7 +326,7 @@ def _members(params: Params, chance: Prng) -> None:
         )
     sweep = chance.fork("sweep")
     if sweep.chance(1, 2):
-        # Otherwise no store here is large enough for the sweep along the keys.
+        # Otherwise simulated stores are too small to use the key-order sweep.
         for name, choices in _ALONG_KEYS:
             params.bounds[f"kvstore.store.machine.key_sweep.{name}"] = sweep.pick(choices)
     params.slow_disk_per_mille = chance.pick((0, 0, 5, 50))
@@ -384,7 +382,7 @@ def _users(params: Params, chance: Prng) -> None:
     params.user_keys = chance.between(2, 5)
     params.user_think_ns = chance.pick((20, 100, 300)) * MS
     params.administrator_think_ns = chance.pick((50, 300, 1_000)) * MS
-    # The others are few, and nobody waits for long: most of what happens is about rights.
+    # Use few other clients and short timeouts, so that most activity exercises authorization.
     params.clients, params.watchers, params.lease_clients = chance.between(1, 3), 1, 0
     params.client_timeout_ns = chance.pick((200, 1_000)) * MS
 
@@ -393,13 +391,13 @@ def _edges(params: Params, chance: Prng) -> None:
     params.nodes = max(params.nodes, 3)
     params.narrow_end = chance.pick((0, 0, 0, 20_000, 100_000))
     if params.narrow_end:
-        # Members let half a second's worth be under way, which suits the default of a second.
+        # Members keep half a second of data in flight, which suits a 1 s election timeout.
         params.heartbeat_ms = 100
-        # Nor can anybody ask the registry to be in time.
+        # The registry cannot meet its deadlines over throttled links.
         params.registrants = 0
     params.shrinks_by = chance.pick((1, 2, 4))
     params.lease_clients = 3
-    # What else goes wrong is as frequent as before, but most of its kinds are left out.
+    # Drop most other fault kinds, and keep the rates of the rest.
     params.rates = {kind: rate for kind, rate in params.rates.items() if chance.chance(1, 3)}
     for kind, often in EDGE_KINDS.items():
         if chance.chance(1, 2):
@@ -477,7 +475,7 @@ def _faults(params: Params, chance: Prng) -> None:
         if not long and kind not in CRASH_KINDS:
             continue
         on = chance.chance(1, 2) if long else chance.chance(4, 5)
-        # Short seeds are about crashes and little else.
+        # Short seeds focus on crashes.
         strength = chance.pick((0.3, 1.0)) if long else 4.0
         if on:
             params.rates[kind] = often * strength
@@ -493,7 +491,7 @@ def _faults(params: Params, chance: Prng) -> None:
 
 
 def run_short(params: Params, chance: Prng) -> None:
-    """Disks run short of space in this seed, and members watch out for that."""
+    """Enables low disk space faults and the members' free space checks."""
     params.rates[SHORT_DISKS] = chance.pick((0.3, 1.0))
     look_s = chance.pick((0.1, 1.0))
     space = "kvstore.store.node.data.free_space."
@@ -504,7 +502,7 @@ def run_short(params: Params, chance: Prng) -> None:
 
 
 def _guard(params: Params) -> list[tuple[str, Any]]:
-    """Guards that hold for seconds: nobody waits ten minutes for the end of a seed."""
+    """Returns overrides that shorten self-preservation from ten minutes to seconds."""
     if not params.registrants:
         return []
     settings = GuardSettings(window_s=params.guard_window_s, hold_s=params.guard_hold_s)
@@ -516,7 +514,7 @@ def _guard(params: Params) -> list[tuple[str, Any]]:
 
 @contextmanager
 def overridden(params: Params) -> Iterator[None]:
-    """Puts the bounds of this seed in place, and back."""
+    """Applies the seed's overrides of product limits for the duration of the context."""
     before: list[tuple[Any, str, Any]] = []
     try:
         secrets = stand_ins(Prng(params.seed).fork("secrets")) if params.users else ()

@@ -1,7 +1,7 @@
-"""The program's own fault points and rare choices inside a seed: counted, and made use of.
+"""Connects the product's fault points and rare code paths to the simulator.
 
-A point that is passed may be where a process dies (`Process.crash_point`). A choice is answered by
-the seed: each has a stream of its own, and a rate that many seeds leave at zero.
+A process can be made to crash at any fault point (`Process.crash_point`). Each rare path is chosen
+from its own random stream, at a rate that is zero in many seeds.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from tests.sim.world import MS, World
 __all__ = ("Points",)
 
 _TURN_NS: Final = 3 * MS
-"""How long a turn takes in a process that does not get to its applies."""
+"""The extra time per loop iteration in a process with an apply backlog."""
 _BACKLOG_NS: Final = (10 * MS, 2_500 * MS)
 
 
 class Points:
-    """Installed (`with`) for the time of a seed."""
+    """A context manager that installs the fault point hooks for one seed."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.passed: Counter[str] = Counter(dict.fromkeys(faults.POINTS, 0))
-        """How often each point was passed."""
+        """The number of times that each point was reached."""
         self._chances: dict[str, Prng] = {
             name: world.prng.fork(f"choice {name}") for name in faults.CHOICES
         }
@@ -64,7 +64,7 @@ class Points:
         return rate > 0 and self._chances[name].below(10_000) < rate
 
     def _is_behind(self, rate: int) -> bool:
-        """A process that is overloaded does not apply for a while, and is slow at all else."""
+        """Returns whether the process is overloaded, which delays applies and slows its loop."""
         process = self.world.acting
         if process is None or rate == 0:
             return False
@@ -79,6 +79,6 @@ class Points:
         return True
 
     def end(self) -> None:
-        """All faults stop: nobody is behind any more."""
+        """Clears all apply backlogs when faults stop."""
         self._behind_until_ns.clear()
         self.world.params.choices.pop("apply.wait", None)

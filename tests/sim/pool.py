@@ -1,7 +1,7 @@
-"""Many seeds in several processes; each seed is a world of its own, so they need nothing shared.
+"""Runs independent seeds in a pool of worker processes.
 
-The processes are copies of this one, which has all imports behind it. What it has done before does
-not show in a trace: the seeds of a process run one after the other, too.
+Workers are forked, so they inherit the parent's imports. Earlier work in a process does not affect
+a seed's trace, which also lets one worker run many seeds.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ __all__ = ("Job", "run_jobs")
 
 _PROCESSES: Final = int(os.environ.get("KVSTORE_SIM_PROCESSES", "2"))
 _NICE: Final = 2
-"""Whoever waits for real time goes first."""
+"""The niceness of workers, which gives priority to tests that depend on real time."""
 _AHEAD: Final = 4
-"""Jobs given to the pool beyond those that run, so that a campaign can be ended early."""
+"""The number of queued jobs. It is small so that a campaign can stop early."""
 _JOBS_MAX: Final = 200
-"""Jobs of a pool before another takes its place: a process that made many worlds is large."""
+"""The number of jobs after which a pool is replaced, because workers grow with each seed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One seed to run, with a known bug put in if `mutant` names one."""
+    """One seed to run, with an injected bug if `mutant` is set."""
 
     seed: int
     profile: str
     mutant: str = ""
 
     def run(self) -> Outcome:
-        """Runs it here. What the simulator itself raises is a violation, too: a bug may break
-        its books before any invariant speaks."""
+        """Runs the seed in this process. Exceptions count as violations, because a bug can break
+        the simulator's state before an invariant detects it."""
         planting = planted(self.mutant) if self.mutant else nullcontext()
         try:
             return run_seed(self.seed, self.profile, mutant=lambda: planting)
@@ -52,7 +52,8 @@ class Job:
 
 
 def _begin() -> None:
-    """Leaves behind what belongs to the parent: its log, and garbage that would speak up here."""
+    """Initializes a worker: drops the parent's log handlers and keeps its garbage from being
+    finalized."""
     os.nice(_NICE)
     logging.getLogger().handlers[:] = [logging.NullHandler()]
     gc.freeze()
@@ -63,14 +64,14 @@ def _run(job: Job) -> tuple[Job, Outcome]:
 
 
 def run_jobs(jobs: Iterable[Job]) -> Generator[tuple[Job, Outcome], None, None]:
-    """Runs the jobs, in any order; closing the generator early drops those not begun."""
+    """Runs the jobs and yields results in any order. Closing the generator cancels pending jobs."""
     waiting = iter(jobs)
     for first in waiting:
         yield from _run_some(chain((first,), islice(waiting, _JOBS_MAX - 1)))
 
 
 def _run_some(waiting: Iterator[Job]) -> Generator[tuple[Job, Outcome], None, None]:
-    # A copy has no other threads, but all the locks that they held.
+    # Forking is unsafe with other threads, because the child inherits their locks.
     is_alone = threading.active_count() == 1
     context = multiprocessing.get_context("fork" if is_alone else "spawn")
     with ProcessPoolExecutor(_PROCESSES, context, _begin) as pool:

@@ -1,8 +1,8 @@
-"""One member's machine and the processes that run on it, one after the other.
+"""A member's host and the successive processes that run on it.
 
-The machine is a virtual disk and two clocks; a process is a Node with its API on a `SimLoop`.
-Killing it ends its disk session and its loop at once, so nothing of it has any further effect. A
-process that ends by itself must have a reason that a fault explains; otherwise that is a bug.
+The host has a virtual disk and two clocks. A process is a Node and its API on a `SimLoop`. A kill
+closes its disk session and loop immediately, so it has no further effects. An exit that no fault
+explains is a bug.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ __all__ = ("Process",)
 
 _NEVER: Final = sys.maxsize
 _STOPPED_NS: Final = 60 * SECOND
-"""A process that is not paused has stopped after so long, whatever its disk and peers do."""
+"""The deadline for a graceful stop, regardless of the state of the disk and peers."""
 _DAMAGE: Final = (
     *("flipped", "zeroed", "stale", "misdirected", "EIO", "out of space", "cut short"),
     *("hung", "lost with all", "left on the machine"),
 )
-"""Words in the names of those disk faults that a member may stop for."""
+"""Substrings of the names of disk faults that justify a member's exit."""
 
 
 class Process:
-    """One member: its machine, and the process that runs there now, if any."""
+    """A member's host and its current process, if any."""
 
     def __init__(self, world: World, network: SimNetwork, config: NodeConfig, clock: Clock) -> None:
         self.world = world
@@ -74,35 +74,36 @@ class Process:
         self.alive = False
         self.paused = False
         self.serving = False
-        """True while clients are let in."""
+        """Whether the process serves clients."""
         self.member_id = 0
         self.node: Node | None = None
         self.registry: Registry | None = None
         self.table: MethodTable | None = None
         self.loop: SimLoop
         self.ended_with = ""
-        """Why the last process here ended by itself; empty when it did not."""
+        """The reason for the last process's own exit, or an empty string."""
         self.spoilt = False
-        """The files here are refused: only a replacement of the member helps."""
+        """Whether the data is unusable, so that the member must be replaced."""
         self.begun = False
-        """A process here has recovered or founded its files: it may be started again as it is."""
+        """Whether a process has created or recovered the data, so that it can be restarted
+        unchanged."""
         self.emptied = False
-        """The disk was lost with all that was on it, and another one is in its place."""
+        """Whether the disk was lost and replaced with an empty one."""
         self.crowded = False
-        """No further client can connect: those who have take all that the process lets them."""
+        """Whether the client connection limit has been reached."""
         self.unreachable = False
-        """Nor can another member."""
+        """Whether peers cannot connect either."""
         self.removed = False
-        """The member was removed from the cluster, and its process has noticed."""
+        """Whether the process has learned that its member was removed."""
         self.guests: dict[int, Callable[[], None]] = {}
-        """Clients that are connected now: whom to tell when the process is gone."""
+        """Callbacks that notify the connected clients when the process dies."""
         self.iteration_ns = world.params.iteration_ns
         self.hung_until_ns = -_STOPPED_NS
-        """When its disk answered again, the last time that it had not."""
+        """The time at which the disk last recovered from a hang."""
         self.drag_ns = 0
-        """How much longer the present turn takes."""
+        """Extra time for the current loop iteration."""
         self.crash_point = ("", 0)
-        """The named point of the program at which the process dies, and at which passage."""
+        """The fault point at which the process crashes, and the number of hits remaining."""
         self._tickets = 0
         self._crash_at_start: tuple[int, bool, CrashPolicy | None] | None = None
         self._network = network
@@ -116,16 +117,16 @@ class Process:
         self._graves: list[SimLoop] = []
         world.processes[self.name] = self
 
-    # ---- what observers ask ----------------------------------------------------------------
+    # ---- accessors for observers
 
     @property
     def running(self) -> Running | None:
-        """The parts of the started node; None before they are put together and after a death."""
+        """The components of the started node, or None if it is not running."""
         return getattr(self.node, "running", None)
 
     def _parts(self) -> Running:
         running = self.running
-        assert running is not None, f"{self.name} does not run"
+        assert running is not None, f"{self.name} is not running"
         return running
 
     @property
@@ -150,7 +151,7 @@ class Process:
 
     @property
     def start(self) -> Start:
-        """What the present process found on the disk, with all entries of its log."""
+        """The state that the current process recovered, including all log entries."""
         if self._found is None:
             scan, entries = durable_log(self)
             start = self._parts().opened.start
@@ -159,36 +160,36 @@ class Process:
 
     @property
     def session(self) -> DiskSession:
-        """The disk as the present process uses it."""
+        """The current process's disk session."""
         assert self._session is not None, f"{self.name} never ran"
         return self._session
 
     @property
     def accepts(self) -> bool:
-        """Whether a client gets a connection."""
+        """Whether a client can connect."""
         return self.serving and not self.crowded
 
     @property
     def is_well(self) -> bool:
-        """Whether this machine can go on as the member that it was."""
+        """Whether this host can continue as the same member."""
         return self.begun and not (self.spoilt or self.emptied or self.disk.hung)
 
     @property
     def outdated(self) -> bool:
-        """Whether its data belongs to another history than the cluster's."""
+        """Whether its data belongs to an earlier cluster."""
         return self.world.is_outdated(self)
 
     def true_now(self) -> int:
-        """True time in nanoseconds."""
+        """Returns the true time in nanoseconds."""
         return self.world.now_ns
 
-    # ---- life and death --------------------------------------------------------------------
+    # ---- lifecycle
 
     def launch(self) -> None:
-        """Starts a process; whether it comes up shows later."""
-        assert not self.alive, f"{self.name} runs already"
+        """Launches a process, which starts asynchronously and may fail."""
+        assert not self.alive, f"{self.name} is already running"
         self.incarnation += 1
-        self.clock.thaw_if_frozen()  # A machine that was killed in its sleep is awake now.
+        self.clock.thaw_if_frozen()  # The previous process may have been killed during a suspend.
         self.alive = True
         self.paused = False
         self.ended_with = ""
@@ -209,7 +210,7 @@ class Process:
         self.loop.create_task(self._live(node))
 
     async def _live(self, node: Node) -> None:
-        """What the daemon does: starts the node, serves from it, stops it when it must end."""
+        """Mirrors the daemon: starts the node, serves until it must stop, then shuts it down."""
         try:
             await node.start()
         except (StartupError, StorageError) as error:
@@ -232,7 +233,7 @@ class Process:
         self._ended_by_itself(reason.kind, reason.message)
 
     def wire_up(self) -> None:
-        """Recovery is done: whoever watches is put in place before the first turn."""
+        """Attaches the observers after recovery and before the first loop iteration."""
         running = self._parts()
         self._found = None
         self.member_id = running.member_id
@@ -274,7 +275,7 @@ class Process:
         world.show("started", self)
 
     def _note_space(self, space: DiskSpace) -> None:
-        """Notes in the trace what the member does for want of disk space."""
+        """Traces the member's reactions to low disk space."""
         weigh = space.weigh
 
         def weighed() -> Sequence[int]:
@@ -293,7 +294,7 @@ class Process:
         space.weigh = weighed  # type: ignore[method-assign]
 
     def stop(self) -> None:
-        """Asks the process to stop in order; it may take a while."""
+        """Requests a graceful stop, which completes asynchronously."""
         if self.serving and self.node is not None:
             self.world.log(f"{self.name} asked to stop")
             self.serving = False
@@ -302,7 +303,7 @@ class Process:
             self.later(_STOPPED_NS, self._still_there)
 
     async def _stop(self, node: Node) -> None:
-        """A stop that fails ends the process all the same, with another exit code."""
+        """Stops the node. The process exits even if that fails."""
         try:
             registry, self.registry = self.registry, None
             if registry is not None:
@@ -314,20 +315,20 @@ class Process:
             self._failed("stopping", error)
 
     def _still_there(self) -> None:
-        """It was asked to stop long ago."""
+        """Reports a violation if a graceful stop is overdue and no hung disk explains it."""
         if self.disk.hung or self.hung_until_ns + _STOPPED_NS > self.world.now_ns:
             self.later(_STOPPED_NS, self._still_there)
             return
-        self.world.violate(Violated("K5", f"{self.name} has not stopped for a minute"))
+        self.world.violate(Violated("K5", f"{self.name} did not stop within a minute"))
 
     def kill(self) -> None:
-        """SIGKILL: the page cache stays."""
+        """Simulates SIGKILL, which preserves the page cache."""
         if self.alive:
             self.disk.kill()
             self._die("killed")
 
     def power_loss(self, policy: CrashPolicy) -> None:
-        """The machine loses power: what was not synced is as the policy has it."""
+        """Cuts the host's power. `policy` determines which unsynced data survives."""
         was_alive = self.alive
         self._end_process()
         self.disk.power_loss(policy)
@@ -337,8 +338,8 @@ class Process:
             self._tell_stopped(f"power loss: {policy.value}", notice=False)
 
     def crash_at(self, operations: int, *, after: bool, policy: CrashPolicy | None) -> None:
-        """Dies at the disk operation that comes after so many others, before or after its effect;
-        with a policy it is the power that goes."""
+        """Crashes before or after the disk operation that follows `operations` others. With a
+        `policy`, the crash is a power loss."""
         left = operations
 
         def hook(kind: str, path: Any) -> None:
@@ -361,17 +362,17 @@ class Process:
             self.disk.on_operation = hook
 
     def crash_at_start(self, operations: int, *, after: bool, policy: CrashPolicy | None) -> None:
-        """The same for the next process, counted from its first disk operation."""
+        """Like `crash_at`, but for the next process, counting from its first disk operation."""
         self._crash_at_start = (operations, after, policy)
 
     def spare(self) -> None:
-        """No crash is planned for this machine any more."""
+        """Cancels all scheduled crashes."""
         self.crash_point = ("", 0)
         self.disk.on_operation = self.disk.after_operation = None
         self._crash_at_start = None
 
     def lose_disk(self) -> None:
-        """An empty disk takes the place of this one; nobody has told the process's flags."""
+        """Replaces the disk with an empty one, without changing the member's flags."""
         assert not self.alive, f"{self.name} runs"
         caches = self.disk.caches
         self.disk = VirtualDisk(self.world.prng.fork(f"disk {self.name} {self.incarnation}"))
@@ -380,12 +381,12 @@ class Process:
         self.emptied = True
 
     def hang_disk(self, how: Hang) -> None:
-        """The disk answers no more."""
+        """Makes the disk hang."""
         self.disk.hang(how)
         self.world.log(f"{self.name} its disk hangs: {how.value}")
 
     def free_disk(self) -> None:
-        """The disk answers again."""
+        """Ends a disk hang."""
         self.hung_until_ns = self.world.now_ns
         self.world.log(f"{self.name} its disk goes on")
         self.disk.go_on()
@@ -396,7 +397,7 @@ class Process:
         self._tell_stopped(why, notice=True)
 
     def _end_process(self) -> None:
-        """Nothing of the present process has any effect from here on."""
+        """Terminates the current process, which then has no further effects."""
         if not self.alive:
             return
         self.alive = self.paused = self.serving = False
@@ -409,7 +410,7 @@ class Process:
         self._held.clear()
 
     def admit(self, cut_off: Callable[[], None]) -> int:
-        """A client has connected; `cut_off` is called if the process dies first."""
+        """Registers a client connection. `cut_off` is called if the process dies first."""
         self._tickets += 1
         self.guests[self._tickets] = cut_off
         return self._tickets
@@ -425,16 +426,16 @@ class Process:
         self.table = None
 
     def _refused(self, error: Exception) -> None:
-        """The start has failed. Only some reasons are good ones."""
+        """Handles a failed start, and reports a violation unless a fault explains it."""
         self.ended_with = f"{type(error).__name__}: {error}"
         if isinstance(error, StorageError | DataDirUnusable):
-            # An operation that failed may do better next time; what is damaged stays so.
+            # A failed operation may succeed on the next start, but corruption is permanent.
             self.spoilt = not isinstance(error, DiskFailed)
             if not (self.damaged() or self.disk.refuses_files):
                 self._unexplained(self.ended_with)
             self.world.fire("start refused")
         elif not self.begun or isinstance(error, ClusterUnreachable):
-            pass  # It found nobody, or members that do not know of it yet: it is tried again.
+            pass  # It reached no peer that knows of it yet. The start will be retried.
         elif self.emptied and isinstance(error, NotAMember | BadConfiguration):
             self.spoilt = True
             self.world.fire("empty disk refused")
@@ -455,35 +456,35 @@ class Process:
         self._die(f"ended, {self.ended_with}")
 
     def damaged(self) -> bool:
-        """Whether this disk has ever done something that a member may stop for, or belongs to a
-        cluster that has ended."""
+        """Returns whether a disk fault or a replaced cluster justifies the member's exit."""
         if self.world.is_outdated(self):
             return True
         return any(word in kind for kind in self.disk.fired for word in _DAMAGE)
 
     def _unexplained(self, what: str) -> None:
         self.world.violate(
-            Violated("K1", f"{self.name} ended without a fault that explains it: {what}")
+            Violated("K1", f"{self.name} exited without a fault that explains it: {what}")
         )
 
     def _failed(self, what: str, error: BaseException | None) -> None:
-        """Something raised on the loop and nobody caught it."""
+        """Reports an unhandled exception on the loop."""
         if isinstance(error, ProcessDied) or not self.alive:
             return
         self.world.violate(Violated("K2", f"{self.name}: {what}: {error!r}"))
 
     def bury(self) -> None:
-        """At the end of the seed: lets go of what dead processes left."""
+        """Disposes of the loops of all processes at the end of a seed."""
         if self.alive:
             self._end_process()
         for loop in self._graves:
             loop.bury()
         self._graves.clear()
 
-    # ---- turns -----------------------------------------------------------------------------
+    # ---- scheduling
 
     def later(self, delay_ns: int, event: Callable[..., None], *args: Any) -> None:
-        """Something that this process does after a while, if it lives and is not paused then."""
+        """Schedules an event for this incarnation. It is dropped on death and deferred during a
+        pause."""
         self.world.after(delay_ns, self._do, self.incarnation, event, args)
 
     def _do(self, incarnation: int, event: Callable[..., None], args: tuple[Any, ...]) -> None:
@@ -499,7 +500,7 @@ class Process:
             self._arm()
 
     def _arm(self) -> None:
-        """Makes sure that the loop's next turn is in the world's queue."""
+        """Schedules the loop's next iteration."""
         loop = self.loop
         if loop.busy:
             due_ns = self.world.now_ns
@@ -516,7 +517,7 @@ class Process:
     def _turn(self, incarnation: int) -> None:
         world = self.world
         if incarnation != self.incarnation or world.now_ns != self._armed_ns:
-            return  # Another process, or an earlier turn took this one's place.
+            return  # Superseded by a restart or an earlier iteration.
         self._armed_ns = _NEVER
         if self.paused or not self.alive:
             return
@@ -540,7 +541,8 @@ class Process:
     # ---- pauses and clocks -----------------------------------------------------------------
 
     def pause(self, *, suspend: bool) -> None:
-        """SIGSTOP, or (`suspend`) the whole machine sleeps, its monotonic clock too."""
+        """Simulates SIGSTOP or, with `suspend`, a host suspend that also stops the monotonic
+        clock."""
         if self.alive and not self.paused:
             self.paused = True
             self._armed_ns = _NEVER
@@ -549,7 +551,7 @@ class Process:
             self.world.log(f"{self.name} {'suspended' if suspend else 'paused'}")
 
     def resume(self) -> None:
-        """Goes on; what arrived meanwhile comes all at once."""
+        """Resumes the process and delivers all deferred events."""
         self.clock.thaw_if_frozen()
         if self.alive and self.paused:
             self.paused = False
@@ -562,14 +564,15 @@ class Process:
             self._arm()
 
     def set_clock_rate(self, percent: int) -> None:
-        """The monotonic clock goes at this speed from now on."""
+        """Changes the rate of the monotonic clock."""
         self.clock.set_rate(percent)
         self._armed_ns = _NEVER
         if self.alive:
             self._wanted()
 
     def disk_ns(self, spent_ns: int, chance: Prng) -> int:
-        """How long disk work of this cost takes now: between half and twice of it, rarely more."""
+        """Returns a random duration for disk work: 0.5 to 2 times its cost, and rarely much
+        more."""
         factor = chance.between(50, 200)
         if chance.chance(self.world.params.slow_disk_per_mille, 1000):
             factor *= chance.between(10, 100)

@@ -1,9 +1,8 @@
-"""Keys that count up: what clients may see when a cluster ends and another one takes its place.
+"""Monotonic registers that check what clients may observe across disaster recovery.
 
-One client writes each key, always a larger number; others read it, and none may see less than
-somebody has seen before. A number also says in which age it was written. An age ends when a
-cluster is restored from a backup or forced to go on: from then on everybody must find the same one
-of the old numbers, until a new one is written.
+Each key has one writer, which writes increasing numbers. No reader may see a number lower than one
+seen earlier. A number includes its epoch, which ends when the cluster is restored or forced. In a
+new epoch, all readers must see the same old number until a new one is written.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from tests.sim.world import MS
 __all__ = ("Registers",)
 
 Number = tuple[int, int]
-"""The age, and a count within it."""
+"""The epoch and a counter within it."""
 
 _NOTHING: Final = (0, 0)
 _FIRST_CLIENT: Final = 700
@@ -29,7 +28,7 @@ _PAUSE_NS: Final = (20 * MS, 1_000 * MS)
 
 
 class Registers:
-    """Writers and readers, and the judge of what they see."""
+    """The register clients and the checker of their reads."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
@@ -37,14 +36,14 @@ class Registers:
         self._chance = self.world.prng.fork("registers")
         self._age = 0
         self.tried: dict[bytes, Number] = {}
-        """The largest number that may be there."""
+        """The largest number that each key may hold."""
         self.least: dict[bytes, Number] = {}
-        """What whoever asks from now on finds at least; missing until an age has begun to write."""
+        """The lower bound for new reads of each key. Missing until the epoch's first write."""
         self._found: dict[bytes, Number] = {}
-        """What this age has begun with."""
+        """The value of each key at the start of this epoch."""
 
     def start(self) -> None:
-        """Begins all of them."""
+        """Starts all writers and readers."""
         for number in range(_KEYS):
             key = b"register%d" % number
             self.tried[key] = self.least[key] = _NOTHING
@@ -63,7 +62,7 @@ class Registers:
                 run_script(self.world, self._clients.door, script)
 
     def begin_anew(self) -> None:
-        """The cluster that there was is no more; another one goes on from some of what it had."""
+        """Starts a new epoch, whose cluster retains only part of the old one's history."""
         self._age += 1
         self.least.clear()
         self._found.clear()
@@ -76,7 +75,7 @@ class Registers:
             number = (self._age, count)
             self.tried[key] = number
             value = b"%04d.%08d" % number
-            # One that was held up must not undo those after it.
+            # A delayed write must not overwrite a later one.
             first = Txn((Compare(key, "create", "=", 0),), (Put(key, value),), ())
             put = Txn((Compare(key, "value", "<", value),), (Put(key, value),), (first,))
             done = yield from clients.request(
@@ -87,11 +86,13 @@ class Registers:
 
     def _wrote(self, key: bytes, number: Number, done: Operation) -> None:
         response = done.response
-        assert response is not None, "it was answered"
+        assert response is not None, "a successful operation has a response"
         if response.succeeded or response.parts[0].succeeded:
             self.least[key] = max(number, self.least.get(key, number))
         else:
-            self._object(f"{_name(key)} refuses {number}, larger than all that were written")
+            self._object(
+                f"{_name(key)} rejected {number}, although it is the largest number written"
+            )
 
     def _read(self, client: int, key: bytes, chance: Prng) -> Script:
         clients = self._clients
@@ -104,11 +105,11 @@ class Registers:
                 self.saw(key, _number(done), least, process.name)
 
     def saw(self, key: bytes, number: Number, least: Number | None, where: str) -> None:
-        """A linearizable read has found this; `least` was known before it began."""
+        """Checks a linearizable read. `least` is the lower bound from before the read started."""
         if number > self.tried[key]:
-            self._object(f"{where} has {_name(key)} at {number}, which nobody has written")
+            self._object(f"{where} has {_name(key)} at {number}, which was never written")
         elif least is not None and number < least:
-            self._object(f"{where} has {_name(key)} at {number}, and {least} was there before")
+            self._object(f"{where} has {_name(key)} at {number}, below the earlier {least}")
         elif number[0] == self._age and number != _NOTHING:
             self.least[key] = max(number, self.least.get(key, number))
         elif self._found.setdefault(key, number) != number:
@@ -118,12 +119,12 @@ class Registers:
             )
 
     def _object(self, sentence: str) -> None:
-        self.world.violate(Violated("one truth", f"in age {self._age}: {sentence}"))
+        self.world.violate(Violated("one truth", f"in epoch {self._age}: {sentence}"))
 
 
 def _number(done: Operation) -> Number:
-    """What a read has found."""
-    assert done.response is not None, "it was answered"
+    """Parses the number that a read returned."""
+    assert done.response is not None, "a successful operation has a response"
     if not done.response.kvs:
         return _NOTHING
     age, _, count = done.response.kvs[0].value.partition(b".")

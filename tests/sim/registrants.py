@@ -1,8 +1,8 @@
-"""Clients that register services: instances that beat, fall silent, crash, drain and come back.
+"""Registry clients: instances that send and miss heartbeats, crash, drain and register again.
 
-Each instance has one script, and one TTL for the whole seed, so that what it was promised can be
-said. Others meddle: an operator overrides, drains and deregisters, strangers put instances on
-leases of their own as any etcd client can, and now and then a whole service goes silent at once.
+Each instance has one script and a fixed TTL, so its expiry is predictable. An operator overrides,
+drains and deregisters instances, ordinary etcd clients write instances with their own leases, and
+occasionally a whole service stops sending heartbeats.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _FIRST_LEASE: Final = 5_000_000
 
 
 def service_of(number: int) -> str:
-    """The name of a service."""
+    """Returns the name of a service."""
     return f"svc{number}"
 
 
 class Registrants:
-    """All who register; `outstanding` of their requests have not come to an end."""
+    """All registry writers. `outstanding` is the number of their requests in flight."""
 
     def __init__(self, clients: Clients) -> None:
         self.outstanding = 0
@@ -48,7 +48,7 @@ class Registrants:
         self._strangers = 0
 
     def start(self) -> None:
-        """Begins all of them."""
+        """Starts all registry writers."""
         params, chance = self._params, self._chance
         if not params.registrants:
             return
@@ -66,12 +66,12 @@ class Registrants:
         for script in scripts:
             run_script(self._world, self._clients.door, script)
 
-    # ---- one request -----------------------------------------------------------------------
+    # ---- single requests
 
     def _call(
         self, process: Process, kind: str, name: str, method: str, request: Any
     ) -> Generator[Any, Any, tuple[Call, Answer]]:
-        """Asks, and shows it."""
+        """Sends a request and reports it to the invariants."""
         world = self._world
         call = Call(kind, name, world.now_ns)
         self.outstanding += 1
@@ -94,7 +94,7 @@ class Registrants:
         world.show("registry_told", call)
         return call, answer
 
-    # ---- an instance -----------------------------------------------------------------------
+    # ---- instances
 
     def _instance(self, number: int, chance: Prng) -> Script:
         params, clients = self._params, self._clients
@@ -102,7 +102,7 @@ class Registrants:
         name = f"{NAMESPACE}/{service}/i{number}"
         ttl_s = chance.between(*params.ttl_s)
         grace_s = chance.between(*params.grace_s)
-        # Some go down with the member that they talk to.
+        # Some instances stay with one member and fail with it.
         faithful = chance.chance(1, 4)
         process = clients.some_process(chance)
         yield Sleep(chance.below(2 * SECOND))
@@ -137,7 +137,7 @@ class Registrants:
         faithful: bool,
         chance: Prng,
     ) -> Script:
-        """Beats until it ends, in one way or another."""
+        """Sends heartbeats until the instance expires, crashes, deregisters or registers again."""
         clients, world = self._clients, self._world
         for _ in range(chance.between(3, 40)):
             yield Sleep(ttl_s * SECOND * chance.between(25, 40) // 100)
@@ -173,10 +173,10 @@ class Registrants:
     def _beat(
         self, process: Process, name: str, lease: int, chance: Prng
     ) -> Generator[Any, Any, int | None]:
-        """One heartbeat: the TTL that was answered, None if nothing was."""
+        """Sends one heartbeat. Returns the TTL, or None without a successful response."""
         how = chance.weighted([(4, "lease"), (2, "name"), (1, "etcd")])
         if how == "etcd":
-            # A plain keep-alive is one, too.
+            # An etcd lease keep-alive also counts as a heartbeat.
             world = self._world
             call = Call("beat", name, world.now_ns)
             self.outstanding += 1
@@ -197,7 +197,7 @@ class Registrants:
         return call.ttl_s if call.outcome is Outcome.OK else None
 
     def _blackouts(self, chance: Prng) -> Script:
-        """Whole services fall silent: what a mass-expiry guard is for."""
+        """Stops all heartbeats of random services, which triggers self-preservation."""
         clients, params = self._clients, self._params
         while not clients.stopped:
             yield Sleep(chance.between(2_000, 20_000) * MS)
@@ -208,10 +208,10 @@ class Registrants:
             self._dark_until[service] = self._world.now_ns + dark_ns
             self._world.fire("service silent")
 
-    # ---- others ----------------------------------------------------------------------------
+    # ---- other clients
 
     def _operator(self, chance: Prng) -> Script:
-        """Overrides, drains, deregisters, and ends guards."""
+        """Overrides, drains and deregisters instances, and ends self-preservation."""
         clients, params = self._clients, self._params
         while not clients.stopped:
             yield Sleep(chance.between(500, 6_000) * MS)
@@ -247,7 +247,7 @@ class Registrants:
                 yield from self._call(process, "guard", name, "EndGuard", request)
 
     def _stranger(self, number: int, chance: Prng) -> Script:
-        """An instance that some etcd client writes, on its own lease, and leaves to expire."""
+        """Writes instances through the etcd API with client leases, and lets them expire."""
         clients, params = self._clients, self._params
         timeout_ns = params.client_timeout_ns
         shortest_s = -(-15 * params.heartbeat_ms // 1000)
@@ -282,7 +282,7 @@ def _name(name: str) -> Any:
 
 
 def _fill(call: Call, method: str, body: bytes) -> None:
-    """What an answer says."""
+    """Copies the revision and TTL from a response into `call`."""
     if method == "Register":
         told = pb.RegisterResponse.FromString(body)
         call.revision = told.instance.mod_revision

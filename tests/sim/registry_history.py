@@ -1,4 +1,4 @@
-"""What clients of the service registry did and were told, as invariants are shown it."""
+"""Records of registry requests and responses, as passed to the invariants."""
 
 from __future__ import annotations
 
@@ -15,45 +15,45 @@ class Call:
     """One request about one instance (namespace/service/id)."""
 
     kind: str
-    """register, beat, deregister, report, override, drain."""
+    """One of register, beat, deregister, report, override or drain."""
     name: str
     invoked_ns: int
     told_ns: int | None = None
-    """When it was answered, or the client gave up."""
+    """The time of the response or timeout."""
     outcome: Outcome = Outcome.UNKNOWN
     revision: int = 0
-    """Of the instance that was registered."""
+    """The revision of the registered instance."""
     ttl_s: int = 0
-    """The answer to a heartbeat; 0: it is not registered."""
+    """The TTL in the response, or 0 if the instance is not registered."""
 
 
 class Shown(NamedTuple):
-    """An instance in an answer."""
+    """An instance in a response."""
 
     revision: int
-    """When it last changed; 0: not told."""
+    """The revision of its last change, or 0 if not reported."""
     status: str
 
 
 @dataclass(slots=True)
 class Reading:
-    """One answer to a question for the instances of a service."""
+    """The result of one service lookup."""
 
     how: str
-    """get or dns."""
+    """Either "get" or "dns"."""
     service: str
     healthy: bool
-    """Only those that are routable were asked for."""
+    """Whether only routable instances were requested."""
     invoked_ns: int
     revision: int
-    """The store's revision that the answer is as of."""
+    """The store revision of the response."""
     service_revision: int
     linearizable: bool
     shown: dict[str, Shown]
 
 
 class ToldEvent(NamedTuple):
-    """One change as a watcher or the history tells it."""
+    """One change, as reported by a watch or the history."""
 
     revision: int
     name: str
@@ -78,31 +78,31 @@ class WatchAnswer:
 
 @dataclass(slots=True)
 class Watch:
-    """One stream of a watching client; a resumed watch is another one."""
+    """One watch stream. Resuming creates a new one."""
 
     client: int
     scope: str
     """A service, a namespace, or "*"."""
     healthy: bool
     after: int
-    """The revision that it goes on after; 0: it begins anew."""
+    """The revision after which the watch resumes, or 0 for a new watch."""
     state: dict[str, Shown]
-    """What the client knows: before the first answer, what it knew when it went on."""
+    """The client's view, initially the one from before it resumed."""
     member: str
     answers: list[WatchAnswer] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class Past:
-    """What the history told of a service."""
+    """The response to a history request."""
 
     service: str
     first: int
-    """Asked for from this revision on."""
+    """The first requested revision."""
     revision: int
-    """The store's, when it answered."""
+    """The store revision of the response."""
     oldest: int
-    """Where the history begins."""
+    """The oldest retained revision."""
     events: tuple[ToldEvent, ...]
     whole: bool
-    """False: it was cut at a number of events."""
+    """False if the response was truncated by its limit."""

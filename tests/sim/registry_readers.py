@@ -1,4 +1,4 @@
-"""Clients that read the service registry: watches that go on elsewhere, questions, and DNS."""
+"""Registry readers: resumable watches, lookups, history requests and DNS queries."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _HISTORY_EVENTS: Final = 500
 
 
 def start_readers(clients: Clients) -> list[ServiceWatcher]:
-    """Begins all who read, if anybody registers; returns those that watch."""
+    """Starts the readers if the seed uses the registry, and returns the watchers."""
     params, world = clients.cluster.params, clients.cluster.world
     if not params.registrants:
         return []
@@ -64,7 +64,7 @@ def _event(told: Any) -> ToldEvent:
 
 
 class ServiceWatcher:
-    """One client with one registry watch at a time; it goes on where it left off."""
+    """A client with one registry watch at a time, which resumes from its last revision."""
 
     def __init__(self, clients: Clients, client: int, chance: Prng) -> None:
         self.client = client
@@ -120,7 +120,7 @@ class ServiceWatcher:
         self._world.after(chance.between(100, 6_000) * MS, self._disturb, serial)
 
     def _disturb(self, serial: int) -> None:
-        """Stalls, leaves, begins anew, or nothing."""
+        """Randomly stalls, reconnects or restarts the watch."""
         if serial != self._serial or self._stream is None or self._clients.stopped:
             return
         chance = self._chance
@@ -189,7 +189,7 @@ class ServiceWatcher:
 
 
 class Asker:
-    """Asks for instances, for the past, and by DNS."""
+    """A client that sends lookups, history requests and DNS queries."""
 
     def __init__(self, clients: Clients, chance: Prng) -> None:
         self._clients = clients
@@ -198,7 +198,7 @@ class Asker:
         self._responders: dict[str, tuple[int, Responder]] = {}
 
     def script(self) -> Script:
-        """Asks again and again."""
+        """Sends random requests until the clients stop."""
         chance, clients = self._chance, self._clients
         while not clients.stopped:
             yield Sleep(chance.between(20, 1_500) * MS)
@@ -274,7 +274,7 @@ class Asker:
     def _dns(
         self, process: Process, service: str, kind: str, resume: Callable[[Any], None]
     ) -> None:
-        """One question, answered on the loop of the member as its DNS would."""
+        """Runs one DNS query through the real responder on the member's loop."""
         name = f"{service}.{NAMESPACE}.svc.{_ZONE}"
         query = dns.message.make_query(name, kind, id=1)
         wire = query.to_wire()
@@ -327,7 +327,7 @@ class Asker:
 
 
 def _named(message: Any) -> list[str]:
-    """The addresses that an answer leads to, sorted."""
+    """Returns the sorted addresses in a DNS response."""
     found: dict[str, None] = {}
     for section in (message.answer, message.additional):
         for rrset in section:

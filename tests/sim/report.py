@@ -1,13 +1,12 @@
-"""What the campaigns did, for people: one page of text and one of HTML, from the recorded counts.
+"""Renders the recorded campaign counters as text and HTML.
 
 `python -m tests.sim.report COUNTS [--html PAGE] [--title …]` reads the directory that a campaign
-wrote (`KVSTORE_COUNTS`, see `counts`). Each stage of a night is named first, with its last full run
-and how far it has come since. Nothing is drawn that was not recorded; a table says what
-was tried beside each zero. The page needs no other file: its plots are SVG in the text.
+wrote (`KVSTORE_COUNTS`, see `counts`). The report starts with each nightly stage's last full run
+and current progress. It shows only recorded data, and puts the amount of testing next to each
+failure count. The page is self-contained, with inline SVG plots.
 
-A campaign's numbers become a row of the summary. Three kinds of campaign become plots as well:
-`faults.…` (faults fired, by kind), `points…` (passages of each fault point) and `mutants…`
-(how many seeds it took to catch a planted bug).
+Each campaign gets a summary table. Three kinds are plotted instead: `faults.…` (faults fired, by
+kind), `points…` (hits per fault point) and `mutants…` (seeds needed to detect an injected bug).
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ Counts = Mapping[str, Mapping[str, float]]
 
 _PLOTTED = {
     "faults": "Faults that fired, by kind",
-    "points": "Fault points, by how often they were passed",
-    "mutants": "Planted bugs, by the number of seeds until one caught it",
+    "points": "Fault points, by number of hits",
+    "mutants": "Injected bugs, by number of seeds until detection",
 }
 _ROW_PX = 18
 _LABEL_PX = 230
@@ -40,12 +39,12 @@ _BAR_PX = 420
 
 
 def _figure(value: float) -> str:
-    """12345.0 → 12,345; 0.5 → 0.5."""
+    """Formats a number with thousands separators, and with two decimals unless it is whole."""
     return f"{value:,.0f}" if value == int(value) else f"{value:,.2f}"
 
 
 def _plotted(name: str) -> str | None:
-    """Which plot a campaign belongs to, if any."""
+    """Returns the plot that a campaign belongs to, if any."""
     return next((kind for kind in _PLOTTED if name.split(".")[0] == kind), None)
 
 
@@ -59,7 +58,7 @@ def _merged(recorded: Counts, kind: str) -> dict[str, float]:
 
 
 def _tables(recorded: Counts) -> Iterable[tuple[str, list[tuple[str, str]]]]:
-    """(campaign, rows), then (plot's title, rows), in the order of both reports."""
+    """Yields (title, rows) for each campaign and then each plot, in report order."""
     for name in sorted(recorded):
         if _plotted(name) is None:
             numbers = recorded[name]
@@ -71,12 +70,12 @@ def _tables(recorded: Counts) -> Iterable[tuple[str, list[tuple[str, str]]]]:
 
 
 def stages(directory: Path) -> list[tuple[str, str]]:
-    """Each stage of a night, with its last full run and what this directory has of it."""
+    """Returns each nightly stage's name, with its progress and last full run."""
     last = nights.last_runs()
     rows = []
     for stage in STAGES:
         state, run = Progress.read(directory / stage.name / PROGRESS), last.get(stage.name)
-        full = "never came to its end"
+        full = "never completed"
         if run:
             full = f"last full run {run.day} on {run.commit}, {run.minutes} min, {run.tried}"
         rows.append((stage.name, f"{state}; {full}"))
@@ -84,7 +83,7 @@ def stages(directory: Path) -> list[tuple[str, str]]:
 
 
 def machine() -> list[str]:
-    """Where and with what this was made."""
+    """Describes the commit and platform."""
     commit = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False
     ).stdout.strip()
@@ -96,7 +95,7 @@ def machine() -> list[str]:
 
 
 def text(recorded: Counts, title: str, stages: Iterable[tuple[str, str]] = ()) -> str:
-    """The report for a terminal."""
+    """Renders the report as plain text."""
     lines = [title, "=" * len(title), *machine(), ""]
     lines += [f"{name}: {state}" for name, state in stages]
     lines.append("")
@@ -109,7 +108,8 @@ def text(recorded: Counts, title: str, stages: Iterable[tuple[str, str]] = ()) -
 
 
 def bars(sums: Mapping[str, float]) -> str:
-    """A bar chart as SVG, longest first; logarithmic, since rare things matter here."""
+    """Renders an SVG bar chart, longest first. The scale is logarithmic to keep rare events
+    visible."""
     rows = sorted(sums.items(), key=lambda item: (-item[1], item[0]))
     most = max((value for _, value in rows), default=0)
     scale = _BAR_PX / math.log10(most + 1) if most > 0 else 0.0
@@ -130,7 +130,7 @@ def bars(sums: Mapping[str, float]) -> str:
 
 
 def page(recorded: Counts, title: str, stages: Iterable[tuple[str, str]] = ()) -> str:
-    """The report as one HTML page."""
+    """Renders the report as one HTML page."""
     parts = [f"<h1>{html.escape(title)}</h1><p>{html.escape('; '.join(machine()))}</p>"]
     parts += [f"<p><b>{html.escape(name)}</b>: {html.escape(state)}</p>" for name, state in stages]
     for kind, name in _PLOTTED.items():
@@ -154,20 +154,20 @@ def page(recorded: Counts, title: str, stages: Iterable[tuple[str, str]] = ()) -
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """The command line."""
-    parser = argparse.ArgumentParser(description="Reports what the campaigns recorded.")
-    parser.add_argument("counts", type=Path, help="the directory named by KVSTORE_COUNTS")
-    parser.add_argument("--html", type=Path, help="also write this page")
-    parser.add_argument("--title", default="What was tried")
+    """Runs the command."""
+    parser = argparse.ArgumentParser(description="Report the counters that campaigns recorded.")
+    parser.add_argument("counts", type=Path, help="directory that KVSTORE_COUNTS named")
+    parser.add_argument("--html", type=Path, help="also write an HTML report to this file")
+    parser.add_argument("--title", default="Test campaign report")
     chosen = parser.parse_args(arguments)
     recorded = counts.read(chosen.counts)
     if not recorded:
-        parser.error(f"there are no counts in {chosen.counts}")
+        parser.error(f"no counters found in {chosen.counts}")
     states = stages(chosen.counts)
     print(text(recorded, chosen.title, states))
     if chosen.html is not None:
         chosen.html.write_text(page(recorded, chosen.title, states), encoding="utf-8")
-        print(f"The page with plots is {chosen.html}")
+        print(f"Wrote the HTML report to {chosen.html}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The history's requests and answers as etcd's messages, and back."""
+"""Converts between the history's requests and responses and etcd's protobuf messages."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _txn(request: Txn) -> rpc_pb2.TxnRequest:
 
 
 def encode(request: Request) -> tuple[str, bytes]:
-    """The path of the method, and the request's bytes."""
+    """Returns the method path and the serialized request."""
     message: Any
     if isinstance(request, Put):
         path, message = "/etcdserverpb.KV/Put", _put(request)
@@ -138,7 +138,7 @@ def _transacted(answer: rpc_pb2.TxnResponse) -> Response:
 
 
 def decode(request: Request, body: bytes) -> Response:
-    """The answer to a request."""
+    """Decodes the response to a request."""
     if isinstance(request, Put):
         return Response(rpc_pb2.PutResponse.FromString(body).header.revision)
     if isinstance(request, Range):
@@ -157,7 +157,7 @@ def decode(request: Request, body: bytes) -> Response:
 
 
 def watch_response(at: int, message: rpc_pb2.WatchResponse) -> WatchResponse:
-    """One message of a watch stream."""
+    """Converts one message of a watch stream."""
     events = tuple(
         Event(
             "delete" if event.type == kv_pb2.Event.DELETE else "put",

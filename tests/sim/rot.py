@@ -1,7 +1,7 @@
-"""Damage at rest: bits flip and sectors are lost, as far as the atlas allows.
+"""Injects corruption at rest: flipped bits and lost sectors.
 
-The atlas hits only a member whose every entry a quorum of undamaged members has on disk, and only
-in ways that checksums can tell. Seeds beyond the atlas do not ask who is undamaged.
+With `within_atlas`, a member is corrupted only if a quorum of intact members has all its entries on
+disk. Other seeds may corrupt any member. The corruption is always detectable by checksums.
 """
 
 from __future__ import annotations
@@ -18,19 +18,20 @@ __all__ = ("Rot",)
 
 
 class Rot:
-    """Whose files may be damaged, and how that is done."""
+    """Selects members to corrupt and corrupts their files."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.rotten: dict[str, None] = {}
-        """Machines whose disks have lost something."""
+        """Hosts whose disks have lost data."""
 
     def victims(self) -> list[Process]:
-        """The members that may be damaged now."""
+        """Returns the members that may be corrupted now."""
         return [p for p in self.cluster.processes.values() if p.begun and self._may_rot(p)]
 
     def _may_rot(self, victim: Process) -> bool:
-        """Whether everything that this member has is on the disks of a clean quorum besides."""
+        """Returns whether a quorum of other, intact members has all of this member's entries on
+        disk."""
         if victim.spoilt:
             return False
         if not self.cluster.params.within_atlas:
@@ -53,7 +54,7 @@ class Rot:
         return clean >= len(voters) // 2 + 1 and clean >= len(pending) // 2 + 1
 
     def may_lose(self, victim: Process) -> bool:
-        """Whether a majority keeps its disks when this one is lost, however far behind it is."""
+        """Returns whether a majority, however far behind, keeps its disks if this one is lost."""
         cluster = self.cluster
         if victim.running is None or victim.spoilt or victim.name in self.rotten:
             return False
@@ -73,7 +74,7 @@ class Rot:
         return len(sound) > len(voters) // 2
 
     def damage(self, victim: Process, chance: Prng) -> str:
-        """Spoils some file of a member; what it did, empty if there was nothing to spoil."""
+        """Corrupts a random file. Returns a description, or an empty string if nothing changed."""
         done = self._damage(victim, chance)
         if done:
             self.rotten[victim.name] = None
@@ -105,7 +106,7 @@ class Rot:
         if not content:
             return ""
         if what == "snap" or path == segments[-1] or chance.chance(1, 2):
-            # In the last segment only a flipped bit is sure to be told from a torn write.
+            # In the last segment, only a bit flip is always distinguishable from a torn write.
             return f"{path} flipped" if disk.flip_bit(path, chance.below(8 * len(content))) else ""
         sector = chance.below(len(content) // SECTOR_BYTES + 1)
         other = chance.below(len(content) // SECTOR_BYTES + 1)

@@ -1,10 +1,10 @@
-"""One seed from its first event to its verdict, and the command line that replays it.
+"""Runs or replays one simulator seed.
 
     python -m tests.sim.run --seed 7 --profile long --upto 3000 --log
 
-Safety phase: everything happens that the seed has drawn. Then all faults stop, a quorum is chosen
-as core and healed, the links of everybody else may stay bad for ever, and the core must have a
-leader, agree, and serve. At the end all states and all histories are compared.
+The safety phase injects all faults that the seed has drawn. Then faults stop and a quorum (the
+core) is healed, while the other members' links may stay broken. The core must elect a leader,
+converge and serve requests. Finally, all states and histories are compared.
 """
 
 from __future__ import annotations
@@ -46,45 +46,45 @@ from tests.sim.world import TICK, World
 __all__ = ("Outcome", "Seed", "main", "run_seed")
 
 Mutant = Callable[[], AbstractContextManager[Any]]
-"""A context manager that breaks the product for the time of a seed."""
+"""A factory for a context manager that injects a bug for the duration of a seed."""
 
 _COLLECTED_TICKS: Final = 2_000
-"""Garbage is collected at these points and nowhere else, so that finalisers run at the same
-moments in every run."""
+"""The interval between garbage collections. Automatic collection is disabled, so that finalizers
+run deterministically."""
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What came of a seed."""
+    """The result of a seed."""
 
     seed: int
     profile: str
     violation: Violated | None
     ticks: int = 0
-    """How far the seed got, in ticks of true time."""
+    """The simulated duration in ticks."""
     operations: int = 0
     succeeded: int = 0
     events: int = 0
     watch_events: int = 0
     faults: Counter[str] = field(default_factory=Counter)
     points: Counter[str] = field(default_factory=Counter)
-    """How often each fault point of the program was passed."""
+    """The number of hits per fault point."""
     trace_sha256: str = ""
     wall_s: float = 0.0
     live: bool = False
-    """Whether liveness could be demanded, and was shown."""
+    """Whether liveness was required and shown."""
     nodes: int = 0
     decisions: int = 0
     lines: list[str] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
-        """Whether every promise was kept."""
+        """Whether all invariants held."""
         return self.violation is None
 
     @property
     def replay(self) -> str:
-        """The command that shows it again."""
+        """The command that replays the seed."""
         return f"python -m tests.sim.run --seed {self.seed} --profile {self.profile}"
 
     def __str__(self) -> str:
@@ -97,7 +97,7 @@ class Outcome:
 
 
 class Seed:
-    """Everything of one seed, put together."""
+    """All components of one seed."""
 
     def __init__(
         self,
@@ -143,16 +143,16 @@ class Seed:
 
     @property
     def history(self) -> list[Operation]:
-        """What every client did and saw."""
+        """All client operations."""
         return self.recorder.operations
 
     @property
     def watches(self) -> list[WatchRecord]:
-        """What every watching client saw."""
+        """All watch records."""
         return [record for watcher in self.watchers for record in watcher.records]
 
     def run(self, until_tick: int | None = None) -> None:
-        """The whole seed, or its beginning; ends early when a promise is broken."""
+        """Runs the seed to its end, to `until_tick`, or to the first violation."""
         world, params = self.world, self.params
         self.cluster.launch()
         self.clients.start()
@@ -194,7 +194,7 @@ def run_seed(
     change: Callable[[Params], None] | None = None,
     invariants: Sequence[type[Invariant]] | None = None,
 ) -> Outcome:
-    """Runs one seed. `skipped` decisions do not happen; `change` may alter the parameters."""
+    """Runs one seed without the `skipped` faults. `change` may modify the parameters."""
     began = time.perf_counter()
     params = draw(seed, profile)
     if change is not None:
@@ -202,7 +202,7 @@ def run_seed(
     collecting = gc.isenabled()
     gc.disable()
     hooks = sys.get_asyncgen_hooks()
-    # A stream of a process that has died just ends: nothing in it runs again.
+    # Do not finalize the async generators of dead processes, because they must not run again.
     sys.set_asyncgen_hooks(finalizer=lambda _: None)
     try:
         broken = nullcontext() if mutant is None else mutant()
@@ -247,18 +247,18 @@ def _outcome(made: Seed, wall_s: float) -> Outcome:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command line."""
+    """Runs the command. Returns 1 on a violation."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim.run", description=__doc__)
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--profile", choices=sorted(PROFILES), default="long")
     parser.add_argument("--upto", type=int, metavar="TICK", help="stop after this many ticks")
-    parser.add_argument("--skip", default="", help="numbers of decisions to leave out, with commas")
+    parser.add_argument("--skip", default="", help="comma-separated numbers of faults to skip")
     parser.add_argument("--set", action="append", default=[], metavar="NAME=NUMBER", dest="changes",
-                        help="set a parameter otherwise than drawn")  # fmt: skip
+                        help="override a drawn parameter")  # fmt: skip
     parser.add_argument("--rate", action="append", default=[], metavar="KIND=NUMBER", dest="rates",
-                        help="only these faults, so many in 10 s")  # fmt: skip
-    parser.add_argument("--log", action="store_true", help="print every event, a line each")
-    parser.add_argument("--faults", action="store_true", help="print what happened how often")
+                        help="inject only these fault kinds, at this rate per 10 s")  # fmt: skip
+    parser.add_argument("--log", action="store_true", help="print the trace, one event per line")
+    parser.add_argument("--faults", action="store_true", help="print the count of each fault kind")
     options = parser.parse_args(arguments)
     skipped = {int(number) for number in options.skip.split(",") if number}
 

@@ -1,6 +1,6 @@
-"""What stands in for passwords' hashes and random tokens: quick, and the same in every run.
+"""Fast, deterministic replacements for password hashing and token generation.
 
-A real hash takes a millisecond at least, and nobody tries to break these.
+A real hash takes at least a millisecond, and the simulator does not need its security.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ("stand_ins",)
 
 
 class _Hashes:
-    """As much of the library `bcrypt` as is used, with hashes of the same length."""
+    """The subset of `bcrypt` that the product uses, with hashes of the same length."""
 
     def __init__(self, chance: Prng) -> None:
         self._chance = chance
@@ -32,7 +32,7 @@ class _Hashes:
 
 
 def stand_ins(chance: Prng) -> Sequence[tuple[str, Any]]:
-    """Dotted names of the product, and what takes their place while a seed runs."""
+    """Returns (dotted name, replacement) pairs to patch while a seed runs."""
     hashes = _Hashes(chance.fork("hashes"))
     letters = chance.fork("letters")
 

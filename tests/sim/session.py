@@ -1,4 +1,4 @@
-"""The virtual disk as one process sees it, and as nothing but its durable part."""
+"""Views of the virtual disk: one process's session, and the durable contents."""
 
 from __future__ import annotations
 
@@ -23,29 +23,30 @@ _NAMES: Final = {
     errno.EMFILE: "no descriptor left for the process",
     errno.ENFILE: "no descriptor left on the machine",
 }
-"""Failures that say nothing against the medium; `VirtualDisk.fired` counts them by these names."""
+"""Errors that do not indicate a faulty medium, with their names in `VirtualDisk.fired`."""
 
 
 class ProcessDied(BaseException):
-    """The process that makes this call is dead; not an Exception, so nothing swallows it."""
+    """Raised on calls from a dead process. Not an Exception, so that the product cannot catch
+    it."""
 
 
 class DiskSession:
-    """The disk as one process uses it (see `kvstore.store.storage.disk.Disk`)."""
+    """Implements `kvstore.store.storage.disk.Disk` for one process."""
 
     def __init__(self, disk: VirtualDisk) -> None:
         self.disk = disk
         self.ended = False
 
     def end(self) -> None:
-        """The process is dead."""
+        """Marks the process as dead."""
         self.ended = True
 
     def _call(self, hook: Hook, kind: str, path: Path) -> None:
         try:
             hook(kind, path)
         except ProcessDied:
-            self.ended = True  # nothing that unwinds from here reaches the disk
+            self.ended = True  # cleanup code must not reach the disk
             raise
 
     def check(self) -> None:
@@ -54,7 +55,7 @@ class DiskSession:
             raise ProcessDied
 
     def begin(self, kind: str, path: Path, size_bytes: int = 0) -> int:
-        """Before an operation that changes something; the errno it is to fail with, or 0."""
+        """Starts a mutating operation. Returns the errno with which it should fail, or 0."""
         if self.ended:
             raise ProcessDied
         disk = self.disk
@@ -65,12 +66,12 @@ class DiskSession:
         return disk.failure_of(kind, path)
 
     def finish(self, kind: str, path: Path) -> None:
-        """After it."""
+        """Runs the hook that follows an operation."""
         if self.disk.after_operation is not None:
             self._call(self.disk.after_operation, kind, path)
 
     def fail(self, kind: str, path: Path, number: int) -> DiskFailed:
-        """The error that the process sees."""
+        """Counts a failure and returns the error to raise."""
         what = _NAMES.get(number, "EIO")
         self.disk.fired[f"{kind}: {what}"] += 1
         return DiskFailed(kind, path, f"made to fail: {errno.errorcode[number]}", errno=number)
@@ -104,7 +105,7 @@ class DiskSession:
         return self
 
     def end_bulk(self) -> None:
-        """Nothing goes gently here."""
+        """Does nothing, because simulated I/O is not throttled."""
 
     def detach(self, path: Path) -> Callable[[], None]:
         self.unlink(path)
@@ -187,7 +188,7 @@ class SimFile:
         if not failure and growth > 0 and growth > disk.free_bytes():
             failure = errno.ENOSPC
         if failure:
-            # A failed write may have got some of the way, to the end of any sector.
+            # A failed write may have written any number of whole sectors.
             sectors = disk.prng.below(len(data) // SECTOR_BYTES + 1)
             if sectors and failure != errno.ENOSPC:
                 disk.fired["write cut short"] += 1
@@ -217,7 +218,7 @@ class SimFile:
 
 
 class DurableView:
-    """The durable part of a disk, to be read only: a `Disk` whose other methods fail."""
+    """A read-only `Disk` that shows only durable data."""
 
     def __init__(self, disk: VirtualDisk) -> None:
         self._disk = disk
@@ -281,10 +282,10 @@ class _DurableFile:
         raise AssertionError("a view")
 
     def datasync(self) -> None:
-        """There is nothing that is not durable."""
+        """Does nothing, because the data is already durable."""
 
     def drop_cache(self) -> None:
-        """There is no cache."""
+        """Does nothing, because there is no cache."""
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Does nothing."""

@@ -1,9 +1,9 @@
-"""Makes a failing seed small: fewer ticks, kinds of faults, clients, and single faults.
+"""Minimizes a failing seed by removing ticks, clients, fault kinds and individual faults.
 
     python -m tests.sim.shrink --seed 7 --profile long
 
-Every candidate is the same seed with something left out. It counts as the same failure when the
-same promise is broken. What is printed last replays the smallest one.
+A candidate reproduces the failure if it violates the same invariant. The last line of output is the
+command that replays the smallest one.
 """
 
 from __future__ import annotations
@@ -21,22 +21,21 @@ __all__ = ("Case", "main", "shrink")
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A seed with something left out."""
+    """A seed with some faults or clients removed."""
 
     seed: int
     profile: str
     until_tick: int | None = None
     skipped: frozenset[int] = frozenset()
     changes: tuple[tuple[str, int], ...] = field(default=())
-    """Parameters that are set otherwise than drawn."""
+    """Overrides of drawn parameters."""
 
     def change(self, params: Params) -> None:
-        """Puts the changes into the parameters."""
+        """Applies the overrides to `params`."""
         for name, value in self.changes:
             setattr(params, name, value)
 
     def run(self, mutant: Mutant | None = None, *, keep_log: bool = False) -> Outcome:
-        """Runs it."""
         return run_seed(
             self.seed,
             self.profile,
@@ -49,7 +48,7 @@ class Case:
 
     @property
     def command(self) -> str:
-        """What replays it."""
+        """The command that replays the case."""
         parts = [f"python -m tests.sim.run --seed {self.seed} --profile {self.profile}"]
         if self.until_tick is not None:
             parts.append(f"--upto {self.until_tick}")
@@ -66,9 +65,9 @@ def shrink(
     budget: int = 200,
     tell: Callable[[str], None] = lambda _line: None,
 ) -> tuple[Case, Outcome]:
-    """The smallest case found in `budget` runs that breaks the same promise."""
+    """Returns the smallest case found in `budget` runs that violates the same invariant."""
     best = case.run(mutant)
-    assert best.violation is not None, f"{case.command} breaks nothing"
+    assert best.violation is not None, f"{case.command} does not fail"
     number = best.violation.number
     runs = 1
 
@@ -85,7 +84,7 @@ def shrink(
         return True
 
     if best.ticks < draw(case.seed, case.profile).ticks:
-        # It broke before the faults ended: what would come after does not matter.
+        # The violation occurred during the safety phase, so drop everything after it.
         fails(replace(case, until_tick=best.ticks + 1))
     params = draw(case.seed, case.profile)
     for name, least in (("clients", 1), ("watchers", 0), ("lease_clients", 0), ("compactor", 0)):
@@ -112,7 +111,7 @@ def _with(case: Case, name: str, value: int) -> Case:
 def _smaller(
     present: Callable[[], Case], fails: Callable[[Case], bool], name: str, value: int, least: int
 ) -> None:
-    """Halves a number as long as the case goes on failing."""
+    """Halves a parameter for as long as the case still fails."""
     while value > least:
         value = max(least, value // 2)
         if not fails(_with(present(), name, value)):
@@ -122,7 +121,7 @@ def _smaller(
 def _fewer(
     present: Callable[[], Case], fails: Callable[[Case], bool], numbers: Iterable[int]
 ) -> None:
-    """Delta debugging over single decisions: leaves out ever smaller groups."""
+    """Removes ever smaller groups of faults (delta debugging)."""
     left = [number for number in numbers if number not in present().skipped]
     size = max(1, len(left) // 2)
     while True:
@@ -138,11 +137,11 @@ def _fewer(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command line."""
+    """Runs the command."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim.shrink", description=__doc__)
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--profile", default="long")
-    parser.add_argument("--runs", type=int, default=200, help="how many candidates at most")
+    parser.add_argument("--runs", type=int, default=200, help="maximum number of candidates to run")
     options = parser.parse_args(arguments)
     case, outcome = shrink(Case(options.seed, options.profile), budget=options.runs, tell=print)
     print(outcome)

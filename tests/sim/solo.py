@@ -1,9 +1,8 @@
-"""A lonely member without an event loop: real files, log, core and machine, driven step by step.
+"""A single member driven synchronously, without an event loop.
 
-Everything between two calls is one thread's work in a fixed order, so a crash at the n-th disk
-operation always finds the same state. What runs is the product's own opening, recovery, log,
-core and machine; left out are the asyncio shell, peers and clients, which the cluster's
-simulation has.
+All work runs on one thread in a fixed order, so a crash at the n-th disk operation always finds the
+same state. It uses the product's startup, recovery, WAL, core and state machine. The asyncio layer,
+peers and clients are covered by the cluster simulation.
 """
 
 from __future__ import annotations
@@ -40,13 +39,14 @@ T = TypeVar("T")
 
 _ELECTION_TICKS: Final = 10
 _SWEEP_REVISIONS: Final = 4
-"""A sweep takes many transactions, so that crashes fall between them."""
+"""A small slice size that splits a sweep into many transactions, so that crashes fall between
+them."""
 _ANSWERED_WITHIN_TURNS: Final = 10_000
 _REQUEST_BYTES: Final = 1 << 20
 
 
 def solo_config(data_dir: Path, *, segment_bytes: int = 4096) -> NodeConfig:
-    """A member that is alone in its cluster, with a log that is cut often."""
+    """Returns the configuration of a single-member cluster with small WAL segments."""
     url = ("http://solo:2380",)
     return NodeConfig(
         name="solo",
@@ -61,32 +61,32 @@ def solo_config(data_dir: Path, *, segment_bytes: int = 4096) -> NodeConfig:
 
 
 class _Inline:
-    """A thread that is done before its caller goes on."""
+    """A worker that runs jobs synchronously."""
 
     def submit(self, job: Callable[[], Any], report: Report) -> None:
-        raise AssertionError("nothing here works in the background")
+        raise AssertionError("background jobs are not supported")
 
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 
     async def close(self) -> None:
-        """There is no thread."""
+        """Does nothing, because there is no thread."""
 
 
 class _Held:
     def release(self) -> None:
-        """Nobody else wants the directory."""
+        """Does nothing, because the directory is not shared."""
 
 
 class SoloHost:
-    """A virtual disk with one process on it (see `kvstore.store.node.host.Host`)."""
+    """Implements `kvstore.store.node.host.Host` for one process on a virtual disk."""
 
     def __init__(self, disk: VirtualDisk) -> None:
         self._disk = disk
         self._session = disk.session()
 
     def disk(self, *, sync: bool) -> DiskSession:
-        assert sync, "it always syncs"
+        assert sync, "a simulated member always syncs"
         return self._session
 
     def lock(self, layout: Layout) -> Lock:
@@ -102,7 +102,7 @@ class SoloHost:
         return _Inline()
 
     def expect_writes(self, log_rests: Callable[[], bool]) -> None:
-        """Time stands still while a simulated loop runs: there is nothing to poll for."""
+        """Does nothing, because simulated time does not advance while the member runs."""
 
     def wall_s(self) -> float:
         return float(self._disk.operations)
@@ -112,12 +112,12 @@ class SoloHost:
 
 
 def _finished(coroutine: Coroutine[Any, Any, T]) -> T:
-    """What a coroutine returns that never has to wait."""
+    """Runs a coroutine that never suspends and returns its result."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
         return cast("T", stop.value)
-    raise AssertionError("it waits for something")
+    raise AssertionError("the coroutine suspended unexpectedly")
 
 
 class _NoPeers:
@@ -134,10 +134,10 @@ class _NoPeers:
 
 
 class Solo:
-    """One incarnation of the process. Raises what the product raises, and ProcessDied."""
+    """One process incarnation. Its methods raise the product's errors and ProcessDied."""
 
     def __init__(self, host: Host, config: NodeConfig, note: Callable[[Entry], None]) -> None:
-        """Opens or founds the member; `note` gets every entry that it is about to log."""
+        """Opens or bootstraps the member. `note` receives every entry before it is logged."""
         self._note = note
         self._start = int(host.wall_s() * 1000)
         nobody = cast("PeerNetwork", _NoPeers())
@@ -146,7 +146,7 @@ class Solo:
         self.wal = self._opened.wal
         self.start = self._opened.start
         self.persisted_term = self.start.hard_state.term
-        """The term that is certainly on the disk."""
+        """The highest term known to be durable."""
         self.core = self._build_core(config)
 
     def _build_core(self, config: NodeConfig) -> MemberCore:
@@ -187,28 +187,27 @@ class Solo:
 
     @property
     def machine(self) -> Machine:
-        """The present state machine."""
         return self.core.machine
 
     def view(self) -> View:
-        """The last committed state; close it."""
+        """Returns a view of the last committed state, which the caller must close."""
         return self.core.machine.view()
 
     # ---- running ---------------------------------------------------------------------------
 
     def lead(self) -> None:
-        """Has it elect itself and apply everything that its log holds."""
+        """Elects the member and applies its whole log."""
         self.core.raft.campaign()
         self.settle()
-        assert self.core.is_leader, "a lonely member elects itself"
+        assert self.core.is_leader, "a single member must elect itself"
 
     def settle(self) -> None:
-        """Turns until there is nothing left to do."""
+        """Runs the core until it is idle."""
         core = self.core
         for _ in range(_ANSWERED_WITHIN_TURNS):
             work = core.turn()
             if work.persist is not None:
-                assert work.batch is not None, "nobody sends it snapshots"
+                assert work.batch is not None, "a single member receives no snapshots"
                 self.wal.write(work.batch, True)
                 self.persisted_term = core.hard_state.term
                 core.persisted(work.persist)
@@ -221,10 +220,10 @@ class Solo:
                 core.machine.sweep(_SWEEP_REVISIONS)
             if not (busy or core.has_work or work.persist is not None):
                 return
-        raise AssertionError("it never comes to rest")
+        raise AssertionError("the core did not become idle")
 
     def write(self, kind: CommandKind, payload: bytes, done: Callable[[], None]) -> None:
-        """Proposes a command, carried out by `settle`; `done` is called when it is answered."""
+        """Proposes a command for `settle` to process. `done` is called on the response."""
 
         def answered(_result: Any, error: EtcdError | None) -> None:
             assert error is None, error
@@ -232,17 +231,17 @@ class Solo:
 
         self.core.write(kind, payload, answered)
 
-    # ---- what the server does beside ---------------------------------------------------------
+    # ---- maintenance
 
     def snapshot(self) -> None:
-        """Makes a snapshot file and lets go of the log that nobody needs any more."""
+        """Writes a snapshot file and releases obsolete WAL segments."""
         self.core.applier.settle()
         self.files.write_snapshot(self._opened.cluster_id)
         kept = self.files.prune(SNAPSHOT_FILES_KEPT)
         self.wal.release(min(kept).index)
 
     def defragment(self) -> None:
-        """Replaces the store by a compact copy of itself."""
+        """Replaces the store with a compacted copy."""
         self.core.pause()
         self.files.copy_store()
         store = self.files.take_next_store()
@@ -250,7 +249,7 @@ class Solo:
         self.core.hub.restored()
 
     def stop(self) -> None:
-        """An orderly end."""
+        """Stops the member gracefully."""
         words = self.core.last_words()
         self.core.close()
         if words is not None:
@@ -260,7 +259,7 @@ class Solo:
 
 
 class _History:
-    """What the watch hub reads from: `core`'s machine once there is a core."""
+    """The watch hub's history source, which uses `core`'s state machine once it is set."""
 
     def __init__(self, machine: Machine) -> None:
         self._first = machine

@@ -1,4 +1,4 @@
-"""The stages of a night: their tests, and which of their counts the last full run tells."""
+"""The nightly stages: their tests, and the counters that summarize a full run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 __all__ = ("PROGRESS", "SEEDS", "STAGES", "Stage")
 
 PROGRESS = "progress.jsonl"
-"""The file, in a stage's directory of counts, of what has come to its end."""
+"""The file in a stage's counter directory that records completed tests."""
 
 _FAULT_POINTS = "tests/process/test_fault_points.py"
 _OVERLOAD = "tests/process/test_overload.py"
@@ -22,18 +22,18 @@ class Stage:
     """One campaign of the test suite."""
 
     name: str
-    """As in `make nightly STAGES=…`."""
+    """The name used in `make nightly STAGES=…`."""
     tests: tuple[str, ...]
-    """What pytest is told."""
+    """The pytest arguments."""
     tells: Mapping[str, str] = field(default_factory=dict)
-    """What is counted → the recorded labels that it is the sum of."""
+    """For each item of the summary, a pattern that matches the counters to sum."""
     processes: int = 1
-    """Two where tests only compute, and do so in one process."""
+    """The number of pytest processes: two for CPU-bound, single-process tests."""
 
     def told(
         self, recorded: Mapping[str, Mapping[str, float]], tests: int = 0, skipped: int = 0
     ) -> str:
-        """What a run of so many tests tried, in words: "12 tests: 92,000 recoveries"."""
+        """Summarizes a run, for example as "12 tests: 92,000 recoveries"."""
         rows = [row for numbers in recorded.values() for row in numbers.items()]
         sums = {
             what: sum(number for label, number in rows if re.fullmatch(labels, label))
@@ -53,7 +53,7 @@ SEEDS = Stage(
         "kills and power losses": "disk: (kill|power loss: .*)",
     },
 )
-"""Fresh seeds of the simulator, which no test has."""
+"""The stage that runs new simulator seeds instead of pytest."""
 
 STAGES = (
     SEEDS,

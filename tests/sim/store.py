@@ -1,9 +1,9 @@
-"""The store engine of the simulator: `MemoryStore`s that live in files of a virtual disk.
+"""The simulator's store engine: `MemoryStore` instances backed by files on the virtual disk.
 
-They behave as LMDB's file does under this product's rules. A commit is not synced: it survives
-the process, as the page cache does, and after a power loss the file is an older state, a mixture
-of two, or rubbish. Damage at rest is noticed at the next read. Opening a file that holds an image
-(extracted from a snapshot, or a compact copy) reads it.
+They model LMDB as the product uses it. An unsynced commit survives a process crash. After a power
+loss, the file holds an older state, a mixture of two states, or garbage. Corruption at rest is
+detected on the next read. Files that hold an image, from a snapshot or a compacted copy, can be
+opened as stores.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = ("SimStore", "SimStoreEngine")
 
 
 class TablesImage:
-    """One committed state (see `medium.Image`): the tables, which nobody changes any more."""
+    """The immutable tables of one committed state (see `medium.Image`)."""
 
     def __init__(self, tables: Mapping[str, Any]) -> None:
         self.tables = tables
@@ -74,7 +74,7 @@ class SimStore(MemoryStore):
 
     @property
     def disk(self) -> DiskSession:
-        """The disk that it is on."""
+        """The disk session that holds the store."""
         return self._session
 
     def read(self) -> MemoryReadTxn:
@@ -144,9 +144,9 @@ class SimStoreEngine:
         self._session = session
 
     def open(self, path: Path, tables: Sequence[TableSpec], quota_bytes: int = 0) -> SimStore:
-        """Opens the store, or creates it; StoreCorrupt if the file holds none.
+        """Opens or creates a store. Raises StoreCorrupt if the file is not a valid store.
 
-        Nothing here grows with the quota, as LMDB's map does.
+        The quota is ignored, because there is no memory map to size.
         """
         self._session.check()
         names = self._session.disk.names

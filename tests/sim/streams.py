@@ -1,8 +1,8 @@
-"""Snapshot transfers: the product's own code on both sides of a virtual byte stream.
+"""Snapshot transfers, which run the product's code on both ends of a virtual byte stream.
 
-A stream delivers bytes in order or not at all. It ends when either side closes it, a process
-dies, or the network resets it; when its direction is cut it falls silent, and the timeouts of
-the transfer have to notice. Now and then a piece arrives damaged, which its checksum must show.
+A stream delivers bytes in order or not at all. It closes when either side closes it, a process
+dies, or the network resets it. A partitioned stream stalls, which the transfer's timeouts must
+detect. Chunks are occasionally corrupted, which their checksums must detect.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = ("Transfers",)
 
 
 class _End:
-    """One side of a stream, as far as `asyncio.Transport` is used."""
+    """One end of a stream, implementing the subset of `asyncio.Transport` that the product uses."""
 
     def __init__(self, network: SimNetwork, process: Process, protocol: Framed) -> None:
         self.process = process
@@ -100,12 +100,12 @@ class _End:
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Nothing is ever held back here."""
+        """Does nothing, because writes are never buffered."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return default
 
-    # the network's side
+    # network side
 
     def _carry(self, event: Any, *args: Any) -> None:
         network, own, target = self._network, self.process.name, self.other.process.name
@@ -132,7 +132,7 @@ class _End:
             self._unread.append(data)
 
     def lost(self) -> None:
-        """The other side is gone."""
+        """Handles the loss of the other end."""
         if not self._gone() and not self._closing:
             self._closing = True
             self.process.loop.call_soon(
@@ -141,7 +141,7 @@ class _End:
 
 
 class _Incoming(Framed):
-    """The receiving side's connection, with the handshake behind it."""
+    """The receiver's connection, after the handshake."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,7 +158,7 @@ class _Incoming(Framed):
 
 
 class _Post:
-    """What a member has for receiving: at most one transfer at a time."""
+    """A member's snapshot receiver, which accepts one transfer at a time."""
 
     def __init__(self, transport: SimTransport) -> None:
         process, local = transport.process, transport.local
@@ -175,7 +175,7 @@ class _Post:
         )
 
     def accept(self, sender: SimTransport, dialer: _Dialer, outgoing: Outgoing) -> None:
-        """A sender has dialled; runs on the receiver's loop."""
+        """Accepts or rejects a sender's connection. Runs on the receiver's loop."""
         network = dialer.network
         before = self.reception
         if before is not None and before.sender != sender.member_id:
@@ -208,14 +208,14 @@ class _Post:
             self.reception = None
 
     async def close(self) -> None:
-        """Gives up what is under way."""
+        """Aborts the transfer in progress."""
         if self.reception is not None:
             self.reception.lost()
             await asyncio.wait((self.reception.task,))
 
 
 class _Dialer:
-    """What `send_snapshot` connects with."""
+    """The dialer passed to `send_snapshot`."""
 
     def __init__(self, network: SimNetwork, sender: SimTransport, target: str) -> None:
         self.network = network
@@ -224,7 +224,7 @@ class _Dialer:
         self._welcome: asyncio.Future[_End | None] = sender.process.loop.create_future()
 
     async def dial(self, url: str, target: int, purpose: Purpose, connection: Outgoing) -> None:
-        """Connects; raises OSError or TimeoutError."""
+        """Connects to the receiver. Raises OSError or TimeoutError."""
         network, own = self.network, self._sender.process.name
         network.carry(own, self._target, self._knock, target, connection)
         async with asyncio.timeout(DIAL_TIMEOUT_S):
@@ -235,7 +235,7 @@ class _Dialer:
         connection.trust(FRAME_BYTES_MAX)
         if not connection.welcome.done():
             connection.welcome.set_result((self._sender.local.cluster_id, target))
-        await connection.welcome  # Raises ConnectionError if it was cut off at once.
+        await connection.welcome  # Raises ConnectionError if the connection already closed.
 
     def _knock(self, target_id: int, connection: Outgoing) -> None:
         listener = self.network.listening.get(self._target)
@@ -248,7 +248,7 @@ class _Dialer:
         listener.process.loop.call_soon(post.accept, self._sender, self, connection)
 
     def answer(self, listener: SimTransport, connection: Outgoing, end: _End | None) -> None:
-        """Tells the sender whether it may send."""
+        """Sends the handshake result to the sender."""
         self.network.carry(listener.process.name, self._sender.process.name, self._heard, end)
 
     def _heard(self, end: _End | None) -> None:
@@ -272,18 +272,18 @@ class Transfers:
         self._network = network
 
     def listen(self, transport: SimTransport) -> None:
-        """A member takes snapshots from now on."""
+        """Starts accepting snapshots for a member."""
         self.posts[transport.process.name] = _Post(transport)
 
     async def close(self, transport: SimTransport) -> None:
-        """A member stops in order."""
+        """Stops a member's receiver gracefully."""
         post = self.posts.get(transport.process.name)
         if post is not None and post.transport is transport:
             del self.posts[transport.process.name]
             await post.close()
 
     def died(self, process: Process) -> None:
-        """A process is gone, and with it its ends of streams."""
+        """Closes the streams of a dead process."""
         self.posts.pop(process.name, None)
         gone = [end for end in self.ends if end.process is process]
         self.ends = [end for end in self.ends if not (end._closing and end.other._closing)]
@@ -296,7 +296,7 @@ class Transfers:
     async def send(
         self, transport: SimTransport, link: Link, message: InstallSnapshot, path: Path
     ) -> bool:
-        """Sends a snapshot file; True once the peer has it whole."""
+        """Sends a snapshot file. Returns True if the peer received all of it."""
         post = self.posts.get(transport.process.name)
         if post is None:
             raise ConnectionError("this member is stopping")

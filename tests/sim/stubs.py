@@ -1,7 +1,7 @@
-"""Stand-ins for a world and its processes: an invariant is shown a history that is made by hand.
+"""Stub worlds and processes for testing invariants on constructed histories.
 
-A stub has what the invariants ask of a process and nothing behind it. Its log is a real
-`RaftLog`, its state machine a real `Machine` on a store in memory.
+A stub has only the attributes that invariants read. It uses a real `RaftLog` and a real `Machine`
+with an in-memory store.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ __all__ = (
 )
 
 GENESIS = 1
-"""Index and term behind which every log begins."""
+"""The index and term that precede every log."""
 
 
 class StubWorld:
-    """A time, and processes by name."""
+    """A world with only a clock and processes."""
 
     def __init__(self) -> None:
         self.now_ns = 0
@@ -54,7 +54,7 @@ class StubWorld:
 
 
 class StubRaft:
-    """What RaftNode shows, as plain fields; the indexes come from its log."""
+    """RaftNode's observable state as mutable fields. The indexes come from its log."""
 
     def __init__(self, member_id: int) -> None:
         log = RaftLog((GENESIS, GENESIS), [], commit=GENESIS, applied=GENESIS)
@@ -74,7 +74,7 @@ class StubRaft:
 
     @property
     def log(self) -> RaftLog:
-        """The log, to be changed at will."""
+        """The log, which tests may modify."""
         log: RaftLog = self._state.log
         return log
 
@@ -84,20 +84,19 @@ class StubRaft:
     stable_index = property(lambda self: self.log.stable)
 
     def term_at(self, index: int) -> int | None:
-        """The term of an entry."""
         return self.log.term_at(index)
 
     def lead(self, term: int) -> None:
-        """This member leads."""
+        """Makes this member the leader of `term`."""
         self.role, self.term, self.vote = Role.LEADER, term, self._state.config.node_id
         self.leader_id = self.vote
 
     def follow(self, term: int, leader_id: int = NO_NODE) -> None:
-        """This member follows."""
+        """Makes this member a follower in `term`."""
         self.role, self.term, self.leader_id = Role.FOLLOWER, term, leader_id
 
     def append(self, *entries: Entry, commit: int = 0) -> None:
-        """Entries come in, replacing what stands at their place, and are on disk at once."""
+        """Appends entries durably, replacing any conflicting suffix."""
         log = self.log
         if entries:
             log._entries[entries[0].index - log.base_index - 1 :] = entries
@@ -106,7 +105,7 @@ class StubRaft:
 
 
 class StubProcess:
-    """A process that runs; `n1` is member 1 and so on."""
+    """A running process. Member 1 is named `n1`, and so on."""
 
     def __init__(self, world: StubWorld, member_id: int = 1) -> None:
         self.name = f"n{member_id}"
@@ -157,7 +156,7 @@ class StubProcess:
         world.processes[self.name] = self
 
     def restarted(self) -> None:
-        """The same member, another process, with the disk of the one before."""
+        """Simulates a restart that recovers the current log and hard state."""
         self.incarnation += 1
         log = self.raft.log
         self.start = SimpleNamespace(
@@ -170,7 +169,7 @@ class StubProcess:
 
 
 class _Sized:
-    """A queue of a length that can be set."""
+    """A fake queue with a settable length."""
 
     def __init__(self, length: int) -> None:
         self.length = self.queued = length
@@ -180,7 +179,6 @@ class _Sized:
 
 
 def entry(index: int, term: int, data: bytes = b"", *, kind: int = EntryKind.NORMAL) -> Entry:
-    """An entry of a log."""
     return Entry(index, term, int(kind), data)
 
 
@@ -188,7 +186,7 @@ _requests = [0]
 
 
 def command(kind: CommandKind, request: Any, *, member_id: int = 1) -> bytes:
-    """The data of an entry: a request, under an id that no other has."""
+    """Encodes a request as entry data with a unique request ID."""
     _requests[0] += 1
     payload = request if isinstance(request, bytes) else request.SerializeToString()
     return encode(kind, member_id << 48 | _requests[0], payload)
@@ -197,7 +195,7 @@ def command(kind: CommandKind, request: Any, *, member_id: int = 1) -> bytes:
 def apply(
     p: StubProcess, *datas: bytes, term: int = 2, watchers: Sequence[Invariant] = ()
 ) -> tuple[list[Entry], list[Result]]:
-    """Applies entries with these data in one batch, and shows that to the invariants."""
+    """Applies the data as one batch of entries and reports it to `watchers`."""
     first = p.machine.applied_index + 1
     entries = [entry(index, term, data) for index, data in enumerate(datas, first)]
     batch = p.machine.begin(entries)
@@ -210,7 +208,7 @@ def apply(
 
 @contextmanager
 def objection(number: str) -> Iterator[None]:
-    """What stands inside breaks this promise, and the invariant says so."""
+    """Asserts that the block raises a violation of this invariant."""
     with pytest.raises(Violated) as raised:
         yield
     assert raised.value.number == number
@@ -218,7 +216,7 @@ def objection(number: str) -> Iterator[None]:
 
 
 def invoke(invariant: Invariant, client: int, call: int, request: Any) -> Operation:
-    """A client sends a request."""
+    """Reports the start of an operation to the invariant."""
     op = Operation(client, call, request)
     invariant.invoked(op)
     return op
@@ -231,13 +229,13 @@ def done(
     response: Response | None,
     outcome: Outcome = Outcome.OK,
 ) -> None:
-    """It is answered."""
+    """Reports the completion of an operation to the invariant."""
     op.ret, op.response, op.outcome = ret, response, outcome
     invariant.completed(op)
 
 
 def watch(invariant: Invariant, record: WatchRecord, *responses: WatchResponse) -> None:
-    """Responses reach a watcher."""
+    """Reports watch responses to the invariant."""
     for response in responses:
         record.responses.append(response)
         invariant.watched(record, response)

@@ -1,10 +1,9 @@
-"""A crash after every single disk operation of a workload, under every policy of what is lost.
+"""Crashes a workload after every disk operation, under every crash policy.
 
-The workload runs once; after each operation the disk is copied. Each copy then loses its power
-(or just its process), the member recovers with the product's own code, and is compared with what
-is known: every answered write is there, nothing is that was never asked for, and the state is
-the one that the log leads to. It goes on from there, crashes again somewhere, also in the middle
-of a recovery, and is compared once more.
+The workload runs once, and the disk is copied after each operation. Each copy suffers a power loss
+or process kill and recovers with the product's code. It must then contain every acknowledged write,
+no unrequested write, and exactly the state that its log produces. The member continues, crashes
+again, possibly during recovery, and is checked again.
 """
 
 from __future__ import annotations
@@ -30,25 +29,25 @@ from tests.support.memory_store import MemoryStore
 __all__ = ("CRASHES", "Life", "Moment", "record_workload", "sweep", "sweep_recoveries")
 
 CRASHES: Final = (None, *CrashPolicy)
-"""None: only the process dies, and the page cache stays."""
+"""All crash types. None is a process kill, which preserves the page cache."""
 _GO_ON_OPERATIONS: Final = 50
 _RECOVERY_OPERATIONS: Final = 25
 _REPLAYED_IN: Final = 10
-"""One second recovery in so many is held against a replay of its log as well."""
+"""One in this many second recoveries is also compared with a replay of its log."""
 _NAME_CHANGES: Final = ("make dir", "create", "rename", "unlink")
 _CONFIG: Final = solo_config(Path("/sim/solo"))
 
 
 @dataclass
 class Journal:
-    """Every entry that a member was about to log; a later one of an index replaces the rest."""
+    """All entries passed to the WAL. A rewritten index replaces the entries from there on."""
 
     entries: list[Entry] = field(default_factory=list)
     requests: list[int] = field(default_factory=lambda: [0])
-    """How many of the first n entries are requests of clients."""
+    """Element n is the number of client requests among the first n entries."""
 
     def note(self, entry: Entry) -> None:
-        """One more entry."""
+        """Records an entry."""
         self.cut(entry.index - 1)
         assert entry.index == GENESIS[0] + len(self.entries) + 1, "a gap in the log"
         is_request = entry.kind == EntryKind.NORMAL and bool(entry.data)
@@ -56,17 +55,17 @@ class Journal:
         self.requests.append(self.requests[-1] + is_request)
 
     def cut(self, last: int) -> None:
-        """Forgets what comes behind this index."""
+        """Discards the entries after `last`."""
         kept = last - GENESIS[0]
         del self.entries[kept:], self.requests[kept + 1 :]
 
     def at(self, index: int) -> Entry | None:
-        """The entry of this index."""
+        """Returns the entry at `index`, if any."""
         place = index - GENESIS[0] - 1
         return self.entries[place] if 0 <= place < len(self.entries) else None
 
     def requests_through(self, index: int) -> int:
-        """How many clients' requests the log holds up to there."""
+        """Returns the number of client requests up to `index`."""
         return self.requests[max(index - GENESIS[0], 0)]
 
     def copy(self) -> Journal:
@@ -75,21 +74,21 @@ class Journal:
 
 @dataclass
 class Life:
-    """A member on its disk through all its incarnations, and what is known about it."""
+    """A member and its disk across all incarnations, with the expected state."""
 
     disk: VirtualDisk
     chance: Prng
     journal: Journal = field(default_factory=Journal)
     states: list[Model] = field(default_factory=lambda: [Model()])
-    """`states[n]` is what the first n requests lead to; none of them changes any more."""
+    """`states[n]` is the immutable state after the first n requests."""
     answered: int = 0
     term: int = 0
-    """The newest term that was certainly on the disk."""
+    """The highest term known to be durable."""
     config: NodeConfig = _CONFIG
     member: Solo | None = None
 
     def branch(self, chance: Prng) -> Life:
-        """The same past on a copy of the disk; no process runs there."""
+        """Returns a copy with the same history and disk contents, but no running process."""
         return Life(
             self.disk.copy(),
             chance,
@@ -102,12 +101,12 @@ class Life:
     # ---- running ---------------------------------------------------------------------------
 
     def begin(self) -> Solo:
-        """Opens the member as it is."""
+        """Starts a process on the current disk."""
         self.member = Solo(SoloHost(self.disk), self.config, self.journal.note)
         return self.member
 
     def write_some(self) -> None:
-        """One to three requests that reach the log together."""
+        """Writes a batch of one to three requests."""
         member = self._running()
         for _ in range(self.chance.pick((1, 1, 2, 3))):
             state = self.states[-1].copy()
@@ -122,12 +121,12 @@ class Life:
         self.answered += 1
 
     def restart(self) -> None:
-        """An orderly end and a new start."""
+        """Stops the member gracefully and starts it again."""
         self._running().stop()
         self.begin().lead()
 
     def go_on(self, operations: int) -> None:
-        """Writes, and now and then what else a member does, for so many disk operations."""
+        """Runs writes and occasional maintenance for `operations` disk operations."""
         end = self.disk.operations + operations
         while self.disk.operations < end:
             dice = self.chance.below(40)
@@ -141,17 +140,17 @@ class Life:
                 self.write_some()
 
     def _running(self) -> Solo:
-        assert self.member is not None, "no process runs"
+        assert self.member is not None, "no process is running"
         return self.member
 
     # ---- crashes ---------------------------------------------------------------------------
 
     def arm(self, within: int) -> None:
-        """The process will die at one of the next disk operations, before or after its effect."""
+        """Schedules a crash before or after one of the next `within` disk operations."""
         self.die_at(self.chance.below(within), after=self.chance.chance(1, 2))
 
     def die_at(self, operations: int, *, after: bool = False) -> None:
-        """The process will die at the disk operation behind so many others."""
+        """Schedules a crash at the disk operation that follows `operations` others."""
         left = operations
 
         def hook(_kind: str, _path: Path) -> None:
@@ -166,7 +165,7 @@ class Life:
             self.disk.on_operation = hook
 
     def crash(self, policy: CrashPolicy | None) -> None:
-        """The process is gone, and with a policy the machine was down."""
+        """Kills the process or, with a `policy`, cuts the power."""
         self.disk.on_operation = self.disk.after_operation = None
         if self.member is not None:
             self.term = max(self.term, self.member.persisted_term)
@@ -177,26 +176,30 @@ class Life:
             self.disk.power_loss(policy)
 
     def recover(self, replay: Replay | None = None) -> None:
-        """Starts it and compares what is there with what must and may be."""
+        """Starts the member and checks the recovered state."""
         member = self.begin()
         if replay is not None:
             index, state_hash = self.state_hash()
-            assert replay.hashes[index] == state_hash, f"another state at entry {index}"
+            assert replay.hashes[index] == state_hash, (
+                f"the state differs from the replay at entry {index}"
+            )
         start = member.start
         last = start.base[0]
-        assert start.hard_state.term >= self.term, "the term went back"
+        assert start.hard_state.term >= self.term, "the term decreased"
         assert self.journal.at(last) or last == GENESIS[0], f"entry {last} was never written"
         first = start.filed.floor[0] + 1 if start.filed is not None else last + 1
         for entry in member.wal.reader.read(first, last, sys.maxsize):
             known = self.journal.at(entry.index)
-            assert entry == known, f"entry {entry.index} is {entry} and was {known}"
+            assert entry == known, f"entry {entry.index} is {entry}, expected {known}"
         there = self.journal.requests_through(last)
-        assert there >= self.answered, f"{self.answered} writes were answered, {there} are there"
-        assert there < len(self.states), "requests that nobody made"
+        assert there >= self.answered, (
+            f"{self.answered} writes were acknowledged, but only {there} were recovered"
+        )
+        assert there < len(self.states), "recovered requests that were never sent"
         machine = member.machine
         assert machine.applied_index <= last, "the state is ahead of the log"
         self._compare(member, self.journal.requests_through(machine.applied_index))
-        # What the crash has cut off never happened.
+        # Discard the entries that the crash lost.
         self.journal.cut(last)
         del self.states[there + 1 :]
         member.lead()
@@ -222,14 +225,14 @@ class Life:
                     raise AssertionError("a compacted revision was served")
 
     def state_hash(self) -> tuple[int, int]:
-        """The applied index and the hash of the whole state."""
+        """Returns the applied index and the hash of the whole state."""
         machine = self._running().machine
         with machine.view() as view:
             return machine.applied_index, run(view.hash())
 
 
 class Replay:
-    """The journal's entries applied one by one to an empty store, as a second opinion."""
+    """Reference hashes from applying the journal's entries one by one to an empty store."""
 
     def __init__(self, config: NodeConfig, journal: Journal) -> None:
         members = first_members(config.initial_cluster, config.initial_cluster_token)
@@ -253,7 +256,7 @@ class Replay:
 
 @dataclass
 class Moment:
-    """A member's life right after a disk operation."""
+    """A copy of the member just after a disk operation."""
 
     operation: int
     kind: str
@@ -261,7 +264,7 @@ class Moment:
 
 
 def record_workload(seed: int, operations: int) -> tuple[list[Moment], Life]:
-    """A life from an empty disk over about so many operations, and a copy after each of them."""
+    """Runs a workload of about `operations` disk operations, and copies the member after each."""
     chance = Prng(seed)
     life = Life(VirtualDisk(chance.fork("disk")), chance.fork("requests"))
     moments: list[Moment] = []
@@ -288,7 +291,7 @@ def record_workload(seed: int, operations: int) -> tuple[list[Moment], Life]:
 
 
 def sweep(moments: list[Moment], whole: Life) -> Counter[str]:
-    """Every moment under every crash; what ran and what happened."""
+    """Tests every crash point with every crash type, and returns the counters."""
     replay = Replay(whole.config, whole.journal)
     seen: Counter[str] = Counter()
     for moment in moments:
@@ -303,9 +306,8 @@ def sweep(moments: list[Moment], whole: Life) -> Counter[str]:
 
 
 def sweep_recoveries(moments: list[Moment]) -> Counter[str]:
-    """Wherever names were being changed: kills the process, and then loses the power at every
-    single operation of the recovery. What the first process had not synced is there for the
-    second, and gone for the third."""
+    """Kills the process after each directory change, then cuts the power at every operation of the
+    recovery. The second process sees the first one's unsynced data, but the third does not."""
     seen: Counter[str] = Counter()
     for moment in moments:
         if moment.kind not in _NAME_CHANGES:
@@ -336,12 +338,12 @@ def sweep_recoveries(moments: list[Moment]) -> Counter[str]:
 
 
 def _one(life: Life, policy: CrashPolicy | None, replay: Replay) -> Iterator[str]:
-    """One crash, what comes after it, and a second one; names what happened, for counting."""
+    """Tests a crash, further work and a second crash. Yields the names of counters to increment."""
     chance = life.chance
     life.disk.prng = chance.fork("disk")
     life.crash(policy)
     crashed_twice = chance.chance(1, 4)
-    if crashed_twice:  # it may have begun to write what the replay does not know
+    if crashed_twice:  # it may then have written entries that the replay lacks
         life.arm(_RECOVERY_OPERATIONS)
         try:
             life.begin().lead()
@@ -355,7 +357,7 @@ def _one(life: Life, policy: CrashPolicy | None, replay: Replay) -> Iterator[str
         life.go_on(_GO_ON_OPERATIONS)
     except ProcessDied:
         yield "second crashes"
-    # What a killed process left unsynced must not be taken for durable by the next one.
+    # The next process must not treat a killed process's unsynced data as durable.
     life.crash(CrashPolicy.DROP_ALL if policy is None else chance.pick(CRASHES))
     life.recover()
     yield "recoveries"

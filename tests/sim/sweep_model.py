@@ -1,7 +1,7 @@
-"""What the sweep's requests must do, written from etcd's API and not from the product's code.
+"""Reference model for the crash sweep, written from etcd's API specification.
 
-A model keeps every revision's pairs. Requests are drawn so that each is valid where it stands,
-so a log of them has exactly one outcome.
+The model keeps the key-value pairs of every revision. Generated requests are always valid in the
+current state, so a log of them has exactly one outcome.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _EVERYTHING: Final = (b"\0", b"\0")
 
 
 class Pair(NamedTuple):
-    """A key's present pair."""
+    """A key's value and metadata."""
 
     value: bytes
     create: int
@@ -35,18 +35,18 @@ Pairs = dict[bytes, Pair]
 
 
 class Request(NamedTuple):
-    """One write. What the fields mean depends on the kind."""
+    """A write request. The meaning of the fields depends on `kind`."""
 
     kind: CommandKind
     key: bytes = b""
     value: bytes = b""
     number: int = 0
-    """Lease or revision."""
+    """A lease ID or revision."""
     other: bytes = b""
-    """A txn's deleted key; the end of a delete's range."""
+    """The key that a transaction deletes, or the range end of a delete."""
 
     def payload(self) -> bytes:
-        """The request's bytes."""
+        """Returns the serialized request."""
         put = rpc_pb2.PutRequest(key=self.key, value=self.value, lease=self.number)
         delete = rpc_pb2.DeleteRangeRequest(key=self.key, range_end=self.other)
         match self.kind:
@@ -72,7 +72,7 @@ class Request(NamedTuple):
 
 @dataclass
 class Model:
-    """The state after some requests; `history[r]` is what the pairs were at revision r."""
+    """The state after some requests. `history[r]` holds the pairs at revision r."""
 
     revision: int = 1
     compacted: int = -1
@@ -81,15 +81,15 @@ class Model:
 
     @property
     def pairs(self) -> Pairs:
-        """What there is now."""
+        """The pairs at the current revision."""
         return self.history[self.revision]
 
     def copy(self) -> Model:
-        """The same state, which goes its own way."""
+        """Returns an independent copy."""
         return Model(self.revision, self.compacted, self.leases, self.history.copy())
 
     def apply(self, request: Request) -> None:
-        """Carries out a request."""
+        """Applies a request."""
         match request.kind:
             case CommandKind.PUT:
                 self._change({}, {request.key: (request.value, request.number)})
@@ -122,7 +122,7 @@ class Model:
 
 
 def draw(model: Model, prng: Prng) -> Request:
-    """A request that is valid in this state."""
+    """Returns a random request that is valid in this state."""
     leases = sorted(model.leases)
     kind = prng.weighted(
         (
@@ -139,7 +139,7 @@ def draw(model: Model, prng: Prng) -> Request:
     lease = prng.pick(leases) if leases and prng.chance(1, 3) else 0
     lowest = max(model.compacted + 1, 1)
     if kind is CommandKind.COMPACT and lowest <= model.revision:
-        # Often at the newest revision: what a delete left there must not take it along.
+        # Often compact at the latest revision, which must survive even if it is a tombstone.
         at = model.revision if prng.chance(1, 2) else prng.between(lowest, model.revision)
         return Request(kind, number=at)
     if kind is CommandKind.LEASE_GRANT:
@@ -154,7 +154,7 @@ def draw(model: Model, prng: Prng) -> Request:
 
 
 def pairs_of(view: View, revision: int) -> Pairs:
-    """What the product says there was at a revision."""
+    """Reads all pairs at a revision from the product."""
     first, last = _EVERYTHING
     answer = run(view.range(rpc_pb2.RangeRequest(key=first, range_end=last, revision=revision)))
     found: list[kv_pb2.KeyValue] = list(rpc_pb2.RangeResponse.FromString(answer.body).kvs)

@@ -1,7 +1,7 @@
-"""Clusters that grow and shrink while power fails: whoever is a member now is enough to go on.
+"""Tests that the current members suffice to keep a cluster available across power losses.
 
-Of the members after a change that was acknowledged, any minority may be dead; those that left are.
-After one that was cut short all come back, and the cluster has one membership or the other.
+After an acknowledged membership change, removed members stay down, and so may any minority of the
+rest. After an interrupted change, all members restart, and either membership is valid.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MOST = 5
 
 
 class Changing:
-    """A cluster, who belongs to it, and what happened so far."""
+    """A cluster under test, with its membership and a log of the steps so far."""
 
     def __init__(self, sim: Directed, chance: Prng) -> None:
         self.sim = sim
@@ -33,7 +33,7 @@ class Changing:
         self.story: list[str] = []
 
     def change(self) -> None:
-        """One change, whatever becomes of it, and what must be true then."""
+        """Makes one random membership change and checks the result."""
         if len(self.voters) == 1 or (len(self.voters) < MOST and self.chance.below(3) == 0):
             new = self.learner or self._new_learner()
             promote = rpc_pb2.MemberPromoteRequest(ID=new.member_id)
@@ -57,7 +57,8 @@ class Changing:
         return learner
 
     def _ask(self, method: str, request: Any, after: list[Process]) -> None:
-        """Asks any member, and takes the power from some; `after`: who votes if it is done."""
+        """Sends the change to a random member and cuts the power to some. `after` lists the
+        resulting voters."""
         asked = self.chance.pick([each for each in self.voters if each.serving])
         for _ in range(self.chance.below(5)):
             self.sim.ask(asked, "KV/Put", rpc_pb2.PutRequest(key=b"more"))
@@ -88,10 +89,12 @@ class Changing:
         for each in members:
             if not each.alive:
                 each.launch()
-        assert any(map(self.sim.serves, members)) or not members, self.told("nobody serves")
+        assert any(map(self.sim.serves, members)) or not members, self.told(
+            "no member serves requests"
+        )
 
     def _look(self) -> None:
-        """Who belongs to the cluster now?"""
+        """Refreshes `voters` and `learner` from the member list."""
         self.sim.run(8)
         answer = self.sim.call(self.sim.leader, "Cluster/MemberList", rpc_pb2.MemberListRequest())
         assert answer.told is Told.OK, self.told(answer.text)
@@ -114,11 +117,11 @@ def play(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_members_come_and_go_while_power_fails(seed: int) -> None:
+def test_membership_changes_survive_power_loss(seed: int) -> None:
     play(seed)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(3, 200))
-def test_members_come_and_go_all_night(seed: int) -> None:
+def test_membership_changes_survive_power_loss_many_seeds(seed: int) -> None:
     play(seed)

@@ -1,4 +1,4 @@
-"""The counts for the report add up over calls and processes."""
+"""Tests that campaign counters are summed across calls and processes."""
 
 from __future__ import annotations
 

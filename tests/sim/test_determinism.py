@@ -1,4 +1,4 @@
-"""Two runs of one seed, in two processes that hash differently, are the same to the last byte."""
+"""Tests that a seed produces an identical trace in processes with different hash seeds."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from tests.support.night import fresh
 ROOT = Path(__file__).resolve().parents[2]
 PAIRS = int(os.environ.get("KVSTORE_SIM_PAIRS", "20"))
 _TOGETHER = 5
-"""Pairs of a test: a night goes on behind the last test that has ended."""
+"""The number of pairs per test. An interrupted nightly run resumes after the last completed
+test."""
 
 
 def _start(seed: int, profile: str, hash_seed: str, *more: str) -> subprocess.Popen[str]:
-    """A new interpreter that runs the seed."""
+    """Starts a new interpreter that runs the seed."""
     module = [sys.executable, "-m", "tests.sim.run"]
     return subprocess.Popen(
         [*module, f"--seed={seed}", f"--profile={profile}", *more],
@@ -33,7 +34,7 @@ def _start(seed: int, profile: str, hash_seed: str, *more: str) -> subprocess.Po
 
 
 def _digests(running: Iterable[subprocess.Popen[str]]) -> list[str]:
-    """Those of their traces."""
+    """Waits for the processes and returns their trace digests."""
     running = list(running)
     try:
         outputs = [process.communicate()[0] for process in running]
@@ -58,8 +59,8 @@ def _same(seeds: range, profile: str) -> None:
 @pytest.mark.parametrize(
     ("profile", "ticks"), [("short", 400), ("edges", 1500), ("disasters", 2000)]
 )
-def test_a_seed_is_the_same_here_and_in_a_new_process(profile: str, ticks: int) -> None:
-    """This one hashes differently, and has done much else."""
+def test_trace_is_identical_in_a_new_process(profile: str, ticks: int) -> None:
+    """This process has a different hash seed and has already run other tests."""
     new = _start(9000, profile, "4242", f"--upto={ticks}")
     here = run_seed(9000, profile, until_tick=ticks)
     assert _digests([new]) == [here.trace_sha256]

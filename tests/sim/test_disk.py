@@ -1,4 +1,4 @@
-"""The virtual disk: what it keeps, what it may lose, and that every fault can happen."""
+"""Tests of the virtual disk's durability rules and faults."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def durable_file(disk: VirtualDisk, size_bytes: int = 8 * SECTOR) -> File:
     return file
 
 
-def test_it_is_a_disk(session: Disk) -> None:
+def test_basic_file_operations(session: Disk) -> None:
     file = session.create(FILE, 10_000)
     assert file.read_at(9_000, 5_000) == bytes(1_000)
     file.write_at(4_090, b"across a page")
@@ -84,7 +84,7 @@ def test_a_kill_keeps_the_cache_and_ends_the_session(
     assert disk.session().open(FILE).read_at(0, 99) == b"unsynced"
 
 
-def test_what_is_synced_survives_every_crash() -> None:
+def test_synced_data_survives_every_crash_policy() -> None:
     for policy in CrashPolicy:
         for seed in range(40):
             disk = VirtualDisk(Prng(seed))
@@ -106,7 +106,7 @@ def test_what_is_synced_survives_every_crash() -> None:
 
 
 def outcomes(policy: CrashPolicy) -> tuple[set[str], Counter[str]]:
-    """What of three writes of a sector each, the last of two, there can be afterwards."""
+    """Returns the possible contents after three unsynced writes of one, one and two sectors."""
     found = set()
     fired: Counter[str] = Counter()
     for seed in range(200):
@@ -122,7 +122,7 @@ def outcomes(policy: CrashPolicy) -> tuple[set[str], Counter[str]]:
     return found, fired
 
 
-def test_each_policy_loses_what_it_says() -> None:
+def test_outcomes_of_each_crash_policy() -> None:
     assert outcomes(CrashPolicy.DROP_ALL)[0] == {"----"}
     assert outcomes(CrashPolicy.KEEP_PREFIX)[0] == {"----", "a---", "ab--", "abcd"}
     subset, fired = outcomes(CrashPolicy.KEEP_SUBSET)
@@ -143,7 +143,7 @@ def test_a_cache_can_be_lost_without_a_boot(disk: VirtualDisk) -> None:
     assert disk.content(FILE)[:8] == bytes(8)
 
 
-def test_a_disk_that_hangs_goes_on_when_it_is_told_to(disk: VirtualDisk) -> None:
+def test_hung_disk_resumes_waiters_once(disk: VirtualDisk) -> None:
     told: list[int] = []
     disk.hang(Hang.BEFORE)
     disk.wait(lambda: told.append(1))
@@ -193,7 +193,7 @@ def test_names_are_durable_after_a_sync_of_their_directory(
     assert disk.session().list(DIRECTORY / "below") == ["deep"]
 
 
-def test_a_rename_over_a_file_can_be_undone(disk: VirtualDisk, session: DiskSession) -> None:
+def test_unsynced_rename_is_reverted_by_power_loss(disk: VirtualDisk, session: DiskSession) -> None:
     durable_file(disk).write_at(0, b"old")
     session.open(FILE).datasync()
     other = session.create(DIRECTORY / "other")
@@ -207,7 +207,9 @@ def test_a_rename_over_a_file_can_be_undone(disk: VirtualDisk, session: DiskSess
     assert disk.content(DIRECTORY / "other") == b"new"
 
 
-def test_the_fsync_trap(disk: VirtualDisk, session: DiskSession) -> None:
+def test_fsync_after_a_failed_fsync_falsely_succeeds(
+    disk: VirtualDisk, session: DiskSession
+) -> None:
     lost = 0
     for attempt in range(20):
         file = session.create(DIRECTORY / f"{attempt}", 3 * 4096)
@@ -219,7 +221,7 @@ def test_the_fsync_trap(disk: VirtualDisk, session: DiskSession) -> None:
         with pytest.raises(DiskFailed) as caught:
             file.datasync()
         assert caught.value.errno == errno.EIO
-        file.datasync()  # and says that all is well
+        file.datasync()  # falsely reports success
         assert file.read_at(4096, 8) == b"precious"
         medium = disk.durable_view().open(file.path).read_at(0, 3 * 4096)
         file.drop_cache()
@@ -231,7 +233,7 @@ def test_the_fsync_trap(disk: VirtualDisk, session: DiskSession) -> None:
     assert disk.fired["lies dropped from the cache"] == 20
 
 
-def test_an_armed_fault_strikes_the_operation_it_was_meant_for(
+def test_armed_fault_fails_only_the_matching_operation(
     disk: VirtualDisk, session: DiskSession
 ) -> None:
     disk.arm("write", skip=1, name="file")
@@ -276,7 +278,7 @@ def test_faults_by_rate(disk: VirtualDisk, session: DiskSession) -> None:
         file.write_at(at, b"x")
 
 
-def test_a_full_disk_refuses_growth_but_not_what_is_reserved() -> None:
+def test_full_disk_rejects_growth_but_allows_preallocated_writes() -> None:
     disk = VirtualDisk(Prng(1), capacity_bytes=10_000)
     session = disk.session()
     file = session.create(Path("/reserved"), 8_000)
@@ -297,7 +299,7 @@ def test_a_full_disk_refuses_growth_but_not_what_is_reserved() -> None:
     assert disk.fired["write: out of space"] == disk.fired["create: out of space"] == 1
 
 
-def test_damage_at_rest(disk: VirtualDisk) -> None:
+def test_corruption_at_rest(disk: VirtualDisk) -> None:
     file = durable_file(disk)
     file.write_at(0, b"a" * 2 * SECTOR)
     file.datasync()
@@ -343,7 +345,7 @@ def test_a_process_can_die_before_and_after_any_operation(disk: VirtualDisk) -> 
         assert disk.content(DIRECTORY / hook) == expected
 
 
-def test_a_copy_is_equal_and_apart(disk: VirtualDisk, session: DiskSession) -> None:
+def test_copy_is_equal_and_independent(disk: VirtualDisk, session: DiskSession) -> None:
     file = durable_file(disk)
     file.write_at(0, b"unsynced" * 500)
     session.rename(FILE, DIRECTORY / "moved")
@@ -385,7 +387,7 @@ def test_the_durable_view_shows_what_a_power_loss_would_leave(
         view.open(FILE).write_at(0, b"x")
 
 
-def test_a_segment_of_zeros_costs_nothing(disk: VirtualDisk, session: DiskSession) -> None:
+def test_huge_files_are_sparse(disk: VirtualDisk, session: DiskSession) -> None:
     file = session.create(FILE, 1 << 40)
     for at in range(200):
         file.write_at(at * 512, b"batch" * 100)

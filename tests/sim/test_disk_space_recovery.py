@@ -1,4 +1,5 @@
-"""Writes resume within one disk check after space is freed, even if a member does not respond."""
+"""Tests that writes resume within one disk check after space is freed, despite an unresponsive
+member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Many learners beside a few voters: writes do not notice them, and all of them follow."""
+"""Tests that many learners keep up with a few voters without slowing down writes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from tests.sim.process import Process
 
 LEARNERS = 30
 PATIENCE_S = 1.2 * (LEARNERS_PAUSE_S + FOLLOWING_PAUSE_S)
-"""So long a learner may be behind while writes go on: docs/how-to/cluster-membership.md promises
-it."""
+"""The maximum learner lag during writes, as documented in docs/how-to/cluster-membership.md."""
 
 
 def add_learner(sim: Directed) -> Process:
@@ -26,12 +25,12 @@ def add_learner(sim: Directed) -> Process:
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=True)
     answer = sim.call(sim.leader, "Cluster/MemberAdd", request)
     assert answer.told is Told.OK, answer.text
-    sim.run(0.2)  # It may ask a learner whether it is a member.
+    sim.run(0.2)  # The new member may query a learner, which must know of it first.
     return sim.join(name, learner_serves=True)
 
 
 def write(sim: Directed, asked: Process, count: int) -> float:
-    """Puts so many values, one after the other. Returns the seconds that they took."""
+    """Writes `count` values sequentially and returns the elapsed seconds."""
     began = sim.world.now_ns
     for _ in range(count):
         answer = sim.call(asked, "KV/Put", rpc_pb2.PutRequest(key=b"k"))
@@ -40,12 +39,12 @@ def write(sim: Directed, asked: Process, count: int) -> float:
 
 
 def level(sim: Directed) -> bool:
-    """Whether all that live have applied the same."""
+    """Returns whether all serving members have the same revision."""
     return len({each.machine.revision for each in sim.members if each.serving}) == 1
 
 
 @pytest.mark.slow
-def test_thirty_learners_follow_while_some_die_one_is_promoted_and_the_leader_dies() -> None:
+def test_thirty_learners_keep_up_through_crashes_promotion_and_failover() -> None:
     with directed(3, max_learners=LEARNERS) as sim:
         alone_s = write(sim, sim.leader, 50)
         learners = [add_learner(sim) for _ in range(LEARNERS)]
@@ -70,7 +69,7 @@ def test_thirty_learners_follow_while_some_die_one_is_promoted_and_the_leader_di
         sim.until(lambda: level(sim), 10)
 
 
-def test_a_learner_far_from_all_voters_gets_everything_from_another_one() -> None:
+def test_learner_partitioned_from_voters_replicates_through_a_relay() -> None:
     with directed(3, max_learners=LEARNERS_FED + 1) as sim:
         voters = sim.members
         learners = [add_learner(sim) for _ in range(LEARNERS_FED + 1)]
@@ -111,7 +110,7 @@ def test_the_leader_takes_over_learners_whose_source_falls_behind() -> None:
         assert lag < 30, "1.5 s of writes"
 
 
-def test_who_writes_or_reads_through_a_learner_does_not_wait_for_its_turn() -> None:
+def test_requests_through_a_learner_skip_the_replication_delay() -> None:
     with directed(3, max_learners=1) as sim:
         learner = add_learner(sim)
         sim.run(6)

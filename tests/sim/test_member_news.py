@@ -1,4 +1,4 @@
-"""Changes of members when those who know of them fail: the rest must serve, and no answer lies."""
+"""Tests of availability and correct responses when members fail during a membership change."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.sim.frontdoor import Told
 from tests.sim.process import Process
 
 
-def test_who_is_left_of_two_serves_after_a_loss_of_power() -> None:
+def test_last_of_two_members_serves_after_power_loss() -> None:
     with directed(2) as sim:
         leader = sim.leader
         (other,) = (process for process in sim.members if process is not leader)
         sim.remove(leader, other)
         sim.until(lambda: not other.alive)
         assert other.removed
-        sim.run(20)  # Nobody writes.
+        sim.run(20)  # There are no further writes.
         sim.lose_power(leader)
         leader.launch()
         assert sim.serves(leader)
@@ -49,7 +49,7 @@ def both_without_power(sim: Directed, leader: Process, other: Process) -> Iterat
 
 
 @pytest.mark.parametrize("trouble", [cut_off, killed, both_without_power])
-def test_a_removed_leader_stays_until_the_last_member_can_do_without_it(
+def test_removed_leader_stays_until_the_last_member_learns_of_the_removal(
     trouble: Callable[[Directed, Process, Process], Iterator[None]],
 ) -> None:
     with directed(2) as sim:
@@ -57,7 +57,7 @@ def test_a_removed_leader_stays_until_the_last_member_can_do_without_it(
         (other,) = (process for process in sim.members if process is not leader)
         request = rpc_pb2.MemberRemoveRequest(ID=leader.member_id)
         got = sim.ask(leader, "Cluster/MemberRemove", request)
-        # Nobody but the leader knows yet that its removal is committed.
+        # Only the leader knows so far that its removal is committed.
         sim.until(lambda: leader.raft.conf.voters == (other.member_id,))
         troubles = trouble(sim, leader, other)
         next(troubles)
@@ -69,13 +69,13 @@ def test_a_removed_leader_stays_until_the_last_member_can_do_without_it(
         assert leader.removed
 
 
-def test_the_last_member_learns_from_a_removed_leader_that_would_not_vote_for_it() -> None:
+def test_last_member_learns_of_removal_from_a_leader_with_a_longer_log() -> None:
     with directed(2) as sim:
         leader = sim.leader
         (other,) = (process for process in sim.members if process is not leader)
         sim.ask(leader, "Cluster/MemberRemove", rpc_pb2.MemberRemoveRequest(ID=leader.member_id))
         sim.until(lambda: other.raft.conf_in_doubt)
-        # Its acknowledgement is on the way. What the leader writes behind the removal gets lost.
+        # The acknowledgment is in flight. The leader's entries after the removal will be lost.
         sim.network.clog(leader.name, other.name)
         while len(leader.raft.conf.voters) == 2:
             sim.ask(leader, "KV/Put", rpc_pb2.PutRequest(key=b"more"))
@@ -91,7 +91,7 @@ def test_the_last_member_learns_from_a_removed_leader_that_would_not_vote_for_it
 
 
 @pytest.mark.parametrize("dead", range(3))
-def test_five_shrink_to_three_of_which_two_survive_a_loss_of_power(dead: int) -> None:
+def test_two_of_three_members_serve_after_shrinking_from_five_and_power_loss(dead: int) -> None:
     with directed(5) as sim:
         leader = sim.leader
         first, second = [process for process in sim.members if process is not leader][:2]
@@ -108,7 +108,7 @@ def test_five_shrink_to_three_of_which_two_survive_a_loss_of_power(dead: int) ->
         assert all(map(sim.serves, left))
 
 
-def test_two_changes_at_once_at_a_follower_are_both_made() -> None:
+def test_concurrent_changes_through_a_follower_all_succeed() -> None:
     with directed(3) as sim:
         asked = next(process for process in sim.members if process is not sim.leader)
         answers = [
@@ -124,7 +124,7 @@ def test_two_changes_at_once_at_a_follower_are_both_made() -> None:
 
 
 def with_learner(sim: Directed) -> Process:
-    """One more member, which has caught up."""
+    """Adds a learner and waits for it to catch up."""
     name = sim.cluster.new_name()
     request = rpc_pb2.MemberAddRequest(peerURLs=[url_of(name)], isLearner=True)
     assert sim.call(sim.leader, "Cluster/MemberAdd", request).told is Told.OK
@@ -134,7 +134,7 @@ def with_learner(sim: Directed) -> Process:
 
 
 @pytest.mark.parametrize("leader_dies", [False, True])
-def test_a_promotion_that_was_made_is_not_called_refused(leader_dies: bool) -> None:
+def test_committed_promotion_is_reported_as_successful(leader_dies: bool) -> None:
     with directed(3) as sim:
         learner, leader = with_learner(sim), sim.leader
         others = [process for process in sim.members if process is not leader]
@@ -153,7 +153,7 @@ def test_a_promotion_that_was_made_is_not_called_refused(leader_dies: bool) -> N
         assert not any(member.isLearner for member in members)
 
 
-def test_a_voter_is_not_promoted_even_if_the_first_question_is_lost() -> None:
+def test_promoting_a_voter_fails_even_if_the_first_request_is_lost() -> None:
     with directed(3) as sim:
         leader = sim.leader
         asked = next(process for process in sim.members if process is not leader)

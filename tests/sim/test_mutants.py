@@ -1,9 +1,9 @@
-"""Tests of the tests: with a known bug put in, the simulator must object.
+"""Mutation tests: the simulator must detect every injected bug.
 
-A seed is known to catch each bug and is run again with every change. A change to the product or
-to the simulator gives seeds another course, so one that finds nothing any more is no alarm yet:
-then the bug must be caught by one of the first few seeds. The long hunt starts from nothing and
-counts how many it takes.
+Each mutant has a known seed that detects it, which runs in the normal test suite. Changes to the
+product or simulator alter the course of seeds, so if a known seed passes, one of the first few
+seeds must detect the bug instead. The slow test searches from the first seed and records how many
+it needs.
 """
 
 from __future__ import annotations
@@ -62,24 +62,24 @@ KNOWN: dict[str, int] = {
     "M42": 3,
     "M43": 3,
 }
-"""A seed that catches a mutant, of the mutant's profile, and soon: most take a second at most."""
+"""For each mutant, a seed of its profile that detects it, usually within a second."""
 
 LATE = {"M1", "M3", "M12", "M16", "M17", "M21", "M25", "M28", "M40", "M42", "M43"}
-"""No seed is known that catches these within a second: they are for the night."""
+"""Mutants without a seed that detects them within a second. They run only nightly."""
 
 NEARBY = 30
-"""So many seeds are tried for a mutant whose known seed took another course: twice the slowest."""
+"""The number of seeds to try when a known seed passes: twice what the hardest mutant needs."""
 
 FIRST = int(os.environ.get("KVSTORE_HUNT_FIRST", "1"))
 SEEDS_MAX = int(os.environ.get("KVSTORE_HUNT_SEEDS", "50"))
 
 
 def hunt(number: str, seeds_max: int) -> int | None:
-    """The first seed that catches the mutant, counted from FIRST; None if none of them does."""
+    """Returns how many seeds from FIRST on it takes to detect the mutant, or None if none does."""
     profile = MUTANTS[number].profile
     last = FIRST + seeds_max
     finished: set[int] = set()
-    # Seeds end in any order: a catch counts once all those before it have found nothing.
+    # Seeds finish in any order, so wait until all earlier ones have passed.
     for job, outcome in (run := run_jobs(Job(s, profile, number) for s in range(FIRST, last))):
         finished.add(job.seed)
         if not outcome.ok and job.seed < last:
@@ -91,32 +91,32 @@ def hunt(number: str, seeds_max: int) -> int | None:
     return last - FIRST + 1 if last < FIRST + seeds_max else None
 
 
-def test_each_has_a_seed() -> None:
+def test_every_mutant_has_a_known_seed() -> None:
     assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 44)}
 
 
-def test_each_can_be_put_in() -> None:
-    """What fails then would pass for a catch: a seed that ends with an error has caught its bug."""
+def test_every_mutant_can_be_injected() -> None:
+    """An error during injection would otherwise be counted as a detection."""
     for number in MUTANTS:
         with planted(number):
             pass
 
 
 def test_the_canary_is_reported() -> None:
-    """A seed class that is planned to fail: a green one would mean that nobody looks."""
+    """The canary profile must fail, which shows that violations are reported."""
     outcomes = [outcome for _, outcome in run_jobs([Job(seed, "canary") for seed in (1, 2)])]
     assert ["canary" in str(outcome.violation) for outcome in outcomes] == [True, True]
 
 
 def catch(numbers: Iterable[str]) -> None:
-    """Runs the known seeds, and hunts for others where they find nothing any more."""
+    """Runs the known seeds, and searches for replacements for those that pass."""
     jobs = [Job(KNOWN[number], MUTANTS[number].profile, number) for number in numbers]
     moved = [job.mutant for job, outcome in run_jobs(jobs) if outcome.ok]
     again = {number: hunt(number, NEARBY) for number in moved}
     missed = [number for number, tries in again.items() if tries is None]
-    print(f"known seeds that take another course now, and the first that catches: {again}")
+    print(f"mutants whose known seed now passes, with the seeds needed to detect them: {again}")
     counts.record("known-bugs", seeds=len(jobs), moved=len(moved), missed=len(missed))
-    assert not missed, f"not noticed any more in {NEARBY} seeds: {missed}"
+    assert not missed, f"no longer detected within {NEARBY} seeds: {missed}"
 
 
 @pytest.mark.sim
@@ -128,7 +128,7 @@ def test_known_bugs_are_still_caught() -> None:
 @pytest.mark.nightly
 @pytest.mark.sim
 @pytest.mark.timeout(600)
-def test_known_bugs_that_show_late_are_still_caught() -> None:
+def test_slow_to_detect_bugs_are_still_caught() -> None:
     catch(LATE)
 
 
@@ -136,7 +136,7 @@ def test_known_bugs_that_show_late_are_still_caught() -> None:
 @pytest.mark.sim
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("number", MUTANTS)
-def test_each_is_caught_from_nothing(number: str) -> None:
+def test_every_mutant_is_detected_without_a_known_seed(number: str) -> None:
     tries = hunt(number, SEEDS_MAX)
-    assert tries is not None, f"went unnoticed in {SEEDS_MAX} seeds"
+    assert tries is not None, f"not detected within {SEEDS_MAX} seeds"
     counts.record("mutants", **{number: tries})

@@ -1,4 +1,4 @@
-"""A night goes on where it was interrupted, and names each stage's last full run."""
+"""Tests that the nightly runner resumes interrupted stages and records full runs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ RUN = FullRun("fuzz", "2026-12-01", "1234abcd", "7", "12 tests: 5,000 inputs")
 
 
 def run(directory: Path, *more: str) -> Progress:
-    """One piece of a campaign of four tests, and how far it has come."""
+    """Runs one part of a four-test campaign and returns its progress."""
     (directory / "test_three.py").write_text(THREE)
     file = directory / "counts" / PROGRESS
     subprocess.run(
@@ -54,7 +54,7 @@ def run(directory: Path, *more: str) -> Progress:
     return Progress.read(file)
 
 
-def test_what_has_passed_is_not_run_again(tmp_path: Path) -> None:
+def test_passed_tests_are_not_run_again(tmp_path: Path) -> None:
     (tmp_path / "fail-b").touch()
     first = run(tmp_path)
     assert [name[-3:] for name in first.left] == ["[b]"] == [n[-3:] for n in first.named("failed")]
@@ -67,20 +67,20 @@ def test_what_has_passed_is_not_run_again(tmp_path: Path) -> None:
     assert second.commits == ["abc"]
 
 
-def test_no_test_begins_once_the_time_is_up(tmp_path: Path) -> None:
+def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
     progress = run(tmp_path, f"--until={time.time() - 1}")
     assert not (tmp_path / "ran").exists()
     assert len(progress.left) == len(progress.wanted) == 4
 
 
-def test_runs_side_by_side_do_each_test_once(tmp_path: Path) -> None:
+def test_parallel_runs_execute_each_test_once(tmp_path: Path) -> None:
     run(tmp_path, f"--shared={tmp_path / 'shared'}", "--deselect=test_three.py::test[b]")
     (tmp_path / "counts" / PROGRESS).unlink()
     assert len(run(tmp_path, f"--shared={tmp_path / 'shared'}").ended) == 1
     assert (tmp_path / "ran").read_text() == "acb"
 
 
-def test_tests_of_the_other_run_leave_no_module_open(tmp_path: Path) -> None:
+def test_tests_claimed_by_another_run_do_not_block_module_teardown(tmp_path: Path) -> None:
     shared, other = f"--shared={tmp_path / 'shared'}", tmp_path / "test_two.py"
     other.write_text("def test():\n    pass\n")
     run(tmp_path, shared, "--deselect=test_three.py::test[a]")
@@ -90,7 +90,7 @@ def test_tests_of_the_other_run_leave_no_module_open(tmp_path: Path) -> None:
     assert not progress.named("failed")
 
 
-def test_a_line_that_was_cut_short_and_an_old_pass_count_for_nothing(tmp_path: Path) -> None:
+def test_truncated_lines_and_expired_results_are_ignored(tmp_path: Path) -> None:
     file = tmp_path / PROGRESS
     pieces.note(file, wanted=["old", "new", "cut"])
     ended = {"outcome": "passed", "seconds": 60, "commit": "abc"}
@@ -103,7 +103,7 @@ def test_a_line_that_was_cut_short_and_an_old_pass_count_for_nothing(tmp_path: P
     assert progress.minutes == 1
 
 
-def test_a_full_run_takes_the_place_of_the_last_one(tmp_path: Path) -> None:
+def test_full_run_replaces_the_previous_row(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(nights.PAGE.read_text())
     before = last_runs(page)
@@ -115,11 +115,11 @@ def test_a_full_run_takes_the_place_of_the_last_one(tmp_path: Path) -> None:
     assert rows.sub("", page.read_text()) == rows.sub("", nights.PAGE.read_text())
 
 
-def test_every_row_is_of_a_stage() -> None:
+def test_every_row_names_a_stage() -> None:
     assert {*last_runs()} <= {stage.name for stage in STAGES}
 
 
-def test_a_stage_that_ends_is_noted_and_the_oldest_comes_first(
+def test_stage_with_the_oldest_full_run_is_scheduled_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = tmp_path / "page.md"
@@ -140,7 +140,7 @@ def test_no_two_nights_share_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     assert seeds == [*range(100, 112)]
 
 
-def test_counts_are_told_in_words() -> None:
+def test_stage_summary_sums_matching_counters() -> None:
     stage = Stage("x", ("tests",), {"bugs": r"M\d+", "recoveries": "recoveries"})
     recorded = {"mutants": {"M1": 3, "M20": 41}, "sweep": {"recoveries": 1200, "M": 5}}
     assert stage.told(recorded) == "44 bugs, 1,200 recoveries"
@@ -148,7 +148,7 @@ def test_counts_are_told_in_words() -> None:
     assert Stage("x", ("tests",)).told(recorded, 12) == "12 tests"
 
 
-def test_the_report_says_how_far_each_stage_has_come(
+def test_report_shows_the_progress_of_each_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nights, "last_runs", lambda: {"fuzz": RUN})

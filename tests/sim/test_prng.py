@@ -1,4 +1,4 @@
-"""The random numbers: the published sequence, fair enough, and independent by name."""
+"""Tests of the random number generator: reference values, distribution and forking."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.sim.prng import Prng
 
 
-def test_it_is_splitmix64() -> None:
+def test_matches_the_splitmix64_reference() -> None:
     prng = Prng(1234567)
     assert [prng.next64() for _ in range(3)] == [
         6457827717110365317,
@@ -18,13 +18,13 @@ def test_it_is_splitmix64() -> None:
     ]
 
 
-def test_a_seed_means_the_same_for_ever() -> None:
+def test_seeds_are_stable() -> None:
     prng = Prng(7).fork("disk")
     drawn = [prng.below(1000) for _ in range(4)], prng.shuffled("abcdef"), prng.between(5, 9)
     assert drawn == ([739, 932, 930, 185], list("cbefda"), 5)
 
 
-def test_a_fork_depends_on_its_name_and_not_on_what_was_drawn() -> None:
+def test_fork_depends_only_on_seed_and_name() -> None:
     prng = Prng(1)
     before = prng.fork("network").next64()
     prng.next64()
@@ -33,14 +33,14 @@ def test_a_fork_depends_on_its_name_and_not_on_what_was_drawn() -> None:
     assert Prng(2).fork("network").next64() != before
 
 
-def test_a_copy_goes_on_alike() -> None:
+def test_copy_continues_identically() -> None:
     prng = Prng(3)
     prng.next64()
     twin = prng.copy()
     assert [twin.next64() for _ in range(5)] == [prng.next64() for _ in range(5)]
 
 
-def test_draws_stay_in_their_bounds_and_reach_all_of_them() -> None:
+def test_draws_cover_exactly_their_range() -> None:
     prng = Prng(4)
     assert {prng.below(5) for _ in range(200)} == {0, 1, 2, 3, 4}
     assert {prng.between(-2, 1) for _ in range(200)} == {-2, -1, 0, 1}
@@ -55,6 +55,6 @@ def test_draws_stay_in_their_bounds_and_reach_all_of_them() -> None:
     assert min(places.values()) > 850
 
 
-def test_there_is_nothing_below_zero() -> None:
+def test_below_rejects_a_zero_limit() -> None:
     with pytest.raises(AssertionError):
         Prng(5).below(0)

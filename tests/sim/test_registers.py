@@ -1,4 +1,4 @@
-"""The judge of keys that count up accepts what one cluster can show, and no more."""
+"""Tests that the register checker accepts exactly the histories of a single cluster."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ def objection(registers: Registers) -> str:
     return "" if violation is None else violation.sentence
 
 
-def test_numbers_grow(registers: Registers) -> None:
+def test_reads_must_be_monotonic(registers: Registers) -> None:
     registers.saw(KEY, (0, 3), (0, 0), "n1")
     registers.saw(KEY, (0, 5), (0, 3), "n2")
-    registers.saw(KEY, (0, 4), (0, 3), "n1")  # Began before the last one was answered.
+    registers.saw(KEY, (0, 4), (0, 3), "n1")  # Started before the previous read completed.
     assert not objection(registers)
     assert registers.least[KEY] == (0, 5)
     registers.saw(KEY, (0, 4), (0, 5), "n1")
-    assert "n1 has register at (0, 4), and (0, 5) was there before" in objection(registers)
+    assert "n1 has register at (0, 4), below the earlier (0, 5)" in objection(registers)
 
 
-def test_nothing_comes_from_nowhere(registers: Registers) -> None:
+def test_unwritten_value_is_a_violation(registers: Registers) -> None:
     registers.saw(KEY, (0, 10), (0, 3), "n1")
-    assert "nobody has written" in objection(registers)
+    assert "never written" in objection(registers)
 
 
-def test_a_new_age_begins_with_one_of_the_old_numbers(registers: Registers) -> None:
+def test_new_epoch_starts_with_a_single_old_value(registers: Registers) -> None:
     registers.saw(KEY, (0, 7), (0, 0), "n1")
     registers.begin_anew()
     registers.saw(KEY, (0, 2), None, "n1")
@@ -52,11 +52,11 @@ def test_a_new_age_begins_with_one_of_the_old_numbers(registers: Registers) -> N
     assert "there are two clusters" in objection(registers)
 
 
-def test_what_a_new_age_has_written_stays(registers: Registers) -> None:
+def test_writes_in_a_new_epoch_are_not_lost(registers: Registers) -> None:
     registers.begin_anew()
     registers.tried[KEY] = (1, 10)
     registers.saw(KEY, (1, 10), None, "n1")
-    registers.saw(KEY, (0, 9), None, "n2")  # It began before that.
+    registers.saw(KEY, (0, 9), None, "n2")  # Started before the previous read completed.
     assert not objection(registers)
     registers.saw(KEY, (0, 9), registers.least[KEY], "n2")
-    assert "(1, 10) was there before" in objection(registers)
+    assert "below the earlier (1, 10)" in objection(registers)

@@ -1,4 +1,4 @@
-"""The report says what was recorded, and nothing else."""
+"""Tests of the campaign report."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RECORDED = {
 }
 
 
-def test_text_holds_every_number_and_adds_up_what_several_campaigns_fired() -> None:
+def test_text_report_lists_counters_and_sums_faults() -> None:
     text = report.text(RECORDED, "Nightly")
     assert text.startswith("Nightly\n")
     rows = {tuple(line.split()) for line in text.splitlines()}
@@ -25,7 +25,7 @@ def test_text_holds_every_number_and_adds_up_what_several_campaigns_fired() -> N
     assert ("M20", "41") in rows
 
 
-def test_bars_are_longer_for_more_and_red_for_none() -> None:
+def test_bars_are_sorted_and_zero_is_highlighted() -> None:
     chart = ElementTree.fromstring(report.bars({"few": 1, "many": 1000, "none": 0, "<&>": 2}))
     bars = [(float(bar.attrib["width"]), bar.attrib["fill"]) for bar in chart.iter("rect")]
     assert [width for width, _ in bars] == sorted((w for w, _ in bars), reverse=True)
@@ -36,7 +36,7 @@ def test_bars_are_longer_for_more_and_red_for_none() -> None:
     assert "<&>" in labels
 
 
-def test_a_directory_becomes_a_page(
+def test_command_writes_an_html_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv(counts.VARIABLE, str(tmp_path / "counts"))

@@ -22,7 +22,7 @@ def grow(sim: Directed, count: int) -> list[Process]:
     return added
 
 
-def test_it_refuses_to_start_while_a_former_peer_reaches_it_and_at_every_later_start() -> None:
+def test_start_fails_permanently_once_a_former_peer_has_dialed() -> None:
     with directed(1) as sim:
         first = sim.leader
         others = grow(sim, 2)

@@ -1,4 +1,4 @@
-"""The campaigns: nothing is broken, everything has happened, and the canary is caught."""
+"""Simulator campaigns: no violations, full fault coverage, and a detected canary."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ EDGES = int(os.environ.get("KVSTORE_SIM_EDGES", "100"))
 DISASTERS = int(os.environ.get("KVSTORE_SIM_DISASTERS", "50"))
 
 HALF_DEAD = 11
-"""A seed in which each kind of a machine's half death comes up."""
+"""A seed in which every kind of gray failure occurs."""
 QUICK = (3, 6, 11, 12, 13, 16, 18)
-"""Short seeds that take a second or two each, and in which every kind of crash comes up."""
+"""Short seeds of one or two seconds each that together cover every kind of crash."""
 
 
 def _hold(done: Campaign) -> None:
     done.count()
     assert not done.failed, "\n".join(f"{each}\n  {each.replay}" for each in done.failed)
-    assert not done.void, "\n".join(f"too little succeeded: {each}" for each in done.void)
+    assert not done.void, "\n".join(f"too few successful operations: {each}" for each in done.void)
 
 
 def _demand(done: Campaign) -> None:
-    """So many seeds that every kind of fault must have come up, too."""
+    """Checks a campaign that is large enough to require every fault kind."""
     _hold(done)
-    assert not done.silent(), f"never happened: {', '.join(done.silent())}"
+    assert not done.silent(), f"faults that never fired: {', '.join(done.silent())}"
 
 
 def test_a_short_seed() -> None:
@@ -53,7 +53,7 @@ def test_the_canary_is_caught() -> None:
     assert outcome.violation.number == "canary"
 
 
-def test_a_seed_is_the_same_twice_and_up_to_any_tick() -> None:
+def test_seed_is_repeatable_and_a_shorter_run_is_a_prefix() -> None:
     whole, again, part = (
         run_seed(5, "short", until_tick=t, keep_log=True) for t in (500, 500, 300)
     )
@@ -62,7 +62,7 @@ def test_a_seed_is_the_same_twice_and_up_to_any_tick() -> None:
     assert whole.lines[: len(part.lines)] == part.lines
 
 
-def test_a_failing_seed_gets_smaller() -> None:
+def test_shrink_minimizes_a_failing_seed() -> None:
     case, outcome = shrink(Case(3, "canary"), budget=12)
     assert outcome.violation is not None
     assert outcome.violation.number == "canary"
@@ -71,7 +71,7 @@ def test_a_failing_seed_gets_smaller() -> None:
     assert case.run().violation is not None
 
 
-def test_processes_die_at_points_of_the_program_and_it_takes_its_rare_ways() -> None:
+def test_fault_points_and_rare_paths_are_exercised() -> None:
     def change(params: Params) -> None:
         params.rates = {"crash at point": 20.0}
         params.choices = {"apply.wait": 100, "apply.one_entry": 5_000}
@@ -82,10 +82,10 @@ def test_processes_die_at_points_of_the_program_and_it_takes_its_rare_ways() -> 
     assert outcome.faults["choice apply.wait"] > 5
     assert outcome.faults["choice apply.one_entry"] > 5
     assert outcome.points["wal.after_sync"] > 100
-    assert faults.maybe("apply.one_entry") is False, "nothing stays installed"
+    assert faults.maybe("apply.one_entry") is False, "the hooks must be uninstalled"
 
 
-def test_members_whose_disks_run_short_stand_aside_and_come_back() -> None:
+def test_members_low_on_disk_space_step_down_and_recover() -> None:
     def change(params: Params) -> None:
         params.rates = {}
         run_short(params, Prng(params.seed))
@@ -99,7 +99,7 @@ def test_members_whose_disks_run_short_stand_aside_and_come_back() -> None:
     assert outcome.faults["writes refused for want of space"] > 0
 
 
-def test_users_lose_their_rights_and_try_all_the_same() -> None:
+def test_users_are_denied_after_losing_permissions() -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.rates = 600, 3, {}
         params.administrator_think_ns = params.user_think_ns = 30 * MS
@@ -111,7 +111,7 @@ def test_users_lose_their_rights_and_try_all_the_same() -> None:
 
 
 @pytest.mark.sim
-def test_machines_are_half_dead_and_nothing_is_lost() -> None:
+def test_gray_failures_lose_no_data() -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.narrow_end = 2_500, 3, 0
         params.rates = dict.fromkeys(EDGE_KINDS, 2.0)
@@ -125,7 +125,7 @@ def test_machines_are_half_dead_and_nothing_is_lost() -> None:
 @pytest.mark.sim
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("disaster", ENDS)
-def test_a_cluster_ends_and_another_one_goes_on(disaster: str) -> None:
+def test_cluster_recovers_from_a_disaster(disaster: str) -> None:
     def change(params: Params) -> None:
         params.ticks, params.nodes, params.disaster, params.rates = 2_500, 3, disaster, {}
 
@@ -136,8 +136,8 @@ def test_a_cluster_ends_and_another_one_goes_on(disaster: str) -> None:
     assert outcome.succeeded > 100
 
 
-def test_worlds_are_let_go() -> None:
-    """Whoever catches an error of the catalogue and keeps it must detach it."""
+def test_worlds_are_garbage_collected() -> None:
+    """Code that stores a catalog error must detach it, or its traceback keeps the world alive."""
     for seed in (6, 7):
         run_seed(seed, "short", until_tick=400)
     gc.collect()
@@ -153,7 +153,7 @@ def test_short_seeds() -> None:
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", [pytest.param(22, marks=pytest.mark.slow), 24])
 def test_the_beginning_of_a_long_seed(seed: int) -> None:
-    """All that short ones lack: larger networks' faults, rare choices, registries."""
+    """Covers what short seeds lack: network faults, rare code paths and the registry."""
 
     def change(params: Params) -> None:
         params.ticks = 4_000
@@ -196,7 +196,7 @@ def test_many_long_seeds() -> None:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.timeout(36_000)
-def test_many_seeds_at_the_edges() -> None:
+def test_many_edges_seeds() -> None:
     _demand(campaign("edges", range(1_000, 1_000 + EDGES)))
 
 

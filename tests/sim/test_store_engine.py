@@ -1,4 +1,4 @@
-"""Stores on the virtual disk: commits outlive the process, and a power loss spares only syncs."""
+"""Tests of the simulated store: commits survive a kill, and only syncs survive a power loss."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_commits_outlive_the_process(disk: VirtualDisk) -> None:
     assert state(opened(disk)) == (b"1", b"1")
 
 
-def test_a_power_loss_spares_what_was_synced_and_leaves_rubbish_of_the_rest() -> None:
+def test_power_loss_keeps_synced_commits_and_may_corrupt_the_rest() -> None:
     found = set()
     for policy in CrashPolicy:
         for seed in range(20):
@@ -125,7 +125,7 @@ def test_copies_and_snapshots_can_be_opened(disk: VirtualDisk) -> None:
     txn.close()
     put(extracted, b"2")
     session.rename(target, PATH)
-    assert state(opened(disk)) == (b"2", b"2"), "the name moved, the content with it"
+    assert state(opened(disk)) == (b"2", b"2"), "a rename must keep the contents"
 
 
 def test_a_copy_can_be_stopped_and_leaves_nothing(disk: VirtualDisk) -> None:
@@ -136,7 +136,7 @@ def test_a_copy_can_be_stopped_and_leaves_nothing(disk: VirtualDisk) -> None:
     assert not disk.session().exists(Path("/copy"))
 
 
-def test_a_file_that_is_no_store_is_refused(disk: VirtualDisk) -> None:
+def test_invalid_store_file_is_rejected(disk: VirtualDisk) -> None:
     store = opened(disk)
     put(store, b"1")
     copy = Path("/copy")
@@ -150,7 +150,7 @@ def test_a_file_that_is_no_store_is_refused(disk: VirtualDisk) -> None:
     opened(disk, copy)
 
 
-def test_damage_at_rest_is_noticed(disk: VirtualDisk) -> None:
+def test_corruption_at_rest_is_detected(disk: VirtualDisk) -> None:
     store = opened(disk)
     put(store, b"1")
     store.copy_to(Path("/copy"))
@@ -186,7 +186,7 @@ def test_commits_and_syncs_can_fail(disk: VirtualDisk) -> None:
     assert state(store) == (b"3", b"3")
 
 
-def test_a_full_disk_refuses_a_commit() -> None:
+def test_full_disk_rejects_a_commit() -> None:
     disk = VirtualDisk(Prng(1), capacity_bytes=5_000)
     store = opened(disk)
     put(store, bytes(2_000))

@@ -1,4 +1,4 @@
-"""Crashes after every disk operation of whole workloads: nothing answered is lost, ever."""
+"""Tests that no acknowledged write is lost in a crash after any disk operation."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ pytestmark = pytest.mark.sim
 
 OPERATIONS = 500
 WORKLOADS = int(os.environ.get("KVSTORE_SWEEPS", "4"))
-"""So many each night; each takes two minutes of a core."""
+"""The number of workloads per nightly run. Each takes two minutes of CPU."""
 KINDS = ("write", "sync", "sync dir", "create", "rename", "unlink", "store commit", "store sync")
 
 
 def run_workload(seed: int, step: int = 1) -> None:
-    """The sweep over one workload: crashes after every operation, or after one of so many."""
+    """Sweeps one workload, crashing after every `step`-th operation."""
     print(f"workload {seed}")
     moments, whole = record_workload(seed, OPERATIONS)
     assert len(moments) >= OPERATIONS
@@ -46,7 +46,7 @@ def run_workload(seed: int, step: int = 1) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_crashes_all_over_a_workload() -> None:
+def test_crashes_at_sampled_operations_of_a_workload() -> None:
     run_workload(1, step=17)
 
 

@@ -1,4 +1,4 @@
-"""A name that a killed process made and never synced is not durable for the process after it."""
+"""Tests that a killed process's unsynced directory entries are not assumed to be durable."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENTRY = Entry(1, 1, EntryKind.NORMAL, b"acknowledged" * 100)
 
 
 def killed_after(disk: VirtualDisk, kind: str, name: str, work: Callable[[], object]) -> None:
-    """Runs `work` until that operation on a path with that name has happened."""
+    """Runs `work` and kills it after the first operation of this kind on a matching path."""
 
     def hook(happened: str, path: Path) -> None:
         if happened == kind and name in path.name:
@@ -33,7 +33,7 @@ def killed_after(disk: VirtualDisk, kind: str, name: str, work: Callable[[], obj
     disk.after_operation = None
 
 
-def test_entries_do_not_go_with_the_name_of_their_segment() -> None:
+def test_entries_in_a_segment_with_an_unsynced_name_survive() -> None:
     disk = VirtualDisk(Prng(1))
     identity = WalIdentity(0xC1, 0xA)
     disk.session().make_dir(DIRECTORY)
@@ -46,7 +46,7 @@ def test_entries_do_not_go_with_the_name_of_their_segment() -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "b", "c"])
-def test_directories_are_durable_whoever_made_them(name: str) -> None:
+def test_directories_created_by_a_killed_process_become_durable(name: str) -> None:
     disk = VirtualDisk(Prng(1))
     path = Path("/a/b/c")
     killed_after(disk, "make dir", name, lambda: make_directory(disk.session(), path))
@@ -55,7 +55,7 @@ def test_directories_are_durable_whoever_made_them(name: str) -> None:
     assert disk.session().exists(path)
 
 
-def test_a_directory_above_ours_need_not_be_readable_but_must_work() -> None:
+def test_parent_directory_sync_ignores_eacces_but_not_eio() -> None:
     disk = VirtualDisk(Prng(1))
     disk.session().make_dir(Path("/a"))
     disk.arm("sync dir", errno=errno.EACCES)
@@ -69,7 +69,7 @@ def test_a_directory_above_ours_need_not_be_readable_but_must_work() -> None:
 @pytest.mark.parametrize(
     ("kind", "name"), [("create", "beginning"), ("make dir", "member"), ("rename", ".wal")]
 )
-def test_an_interrupted_beginning_is_never_taken_for_a_lost_log(kind: str, name: str) -> None:
+def test_interrupted_bootstrap_is_not_treated_as_a_lost_log(kind: str, name: str) -> None:
     later = 0
     while not lost_power_in_the_next_start(kind, name, later):
         later += 1
@@ -77,9 +77,9 @@ def test_an_interrupted_beginning_is_never_taken_for_a_lost_log(kind: str, name:
 
 
 def lost_power_in_the_next_start(kind: str, name: str, operations: int) -> bool:
-    """Kills the first start, loses the power after so many operations of the second one.
+    """Kills the first start, then cuts the power after `operations` operations of the second.
 
-    True if the second had ended by then. The third must work in any case.
+    Returns True if the second start had completed. The third must always succeed.
     """
     disk, config = VirtualDisk(Prng(1)), solo_config(Path("/data"))
 
@@ -104,6 +104,6 @@ def lost_power_in_the_next_start(kind: str, name: str, operations: int) -> bool:
     disk.on_operation = None
     disk.power_loss(CrashPolicy.DROP_ALL)
     member = start()
-    assert not led or member.start.hard_state.term > 1, "it led, and had forgotten that"
+    assert not led or member.start.hard_state.term > 1, "the term was lost after an election"
     member.lead()
     return led

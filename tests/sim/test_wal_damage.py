@@ -1,13 +1,11 @@
-"""Every flipped bit and every truncation of a 4 KiB log gets the verdict that the design gives.
+"""Tests that every bit flip and truncation of a 4 KiB WAL is classified as specified.
 
-And more faults at once, of every kind that disks have (`slow`; `KVSTORE_WAL_FAULTS` says how
-many): what a damaged log serves is never anything but a state that it was really in, and never
-one without what the member has applied.
+Further tests combine several disk faults (`slow`; `KVSTORE_WAL_FAULTS` sets the number of rounds).
+A corrupt log may only recover to one of its earlier states, which must include everything that the
+member has applied.
 
-What no reader can notice, and no test here demands: the last batches of a log, lost as a whole.
-A file cut between two batches, or all sectors of the last ones back to zeros, is a shorter log in
-perfect order. What this member applied is held against it (`applied`), and the others' copies of
-what it acknowledged.
+The loss of whole trailing batches is undetectable from the log alone, because the result is a valid
+shorter log. The applied index (`applied`) and the other members' copies protect against it.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ pytestmark = pytest.mark.sim
 
 
 def every(step: int) -> pytest.MarkDecorator:
-    """All of them at night, and one of so many at each change."""
+    """Parametrizes a test to sample every `step`-th case normally, and all cases nightly."""
     return pytest.mark.parametrize("step", [step, pytest.param(1, marks=pytest.mark.nightly)])
 
 
@@ -49,9 +47,9 @@ def test_every_flipped_bit_gets_the_right_verdict(kind: str, step: int) -> None:
         verdict = judged(disk)
         assert verdict == log.flipped(bit // 8), bit
         if verdict.state is None:
-            assert disk.content(path) == content, "a refusal changes nothing"
+            assert disk.content(path) == content, "a rejected log must not be modified"
         else:
-            assert disk.content(path) == whole, "the unfinished end was cut"
+            assert disk.content(path) == whole, "the torn tail must be erased"
         seen["corrupt" if verdict.state is None else "torn"] += 1
     assert seen["corrupt"] == len(range(0, min(log.batches[-1].end + 512, LOG_BYTES) * 8, step))
     counts.record(f"wal-flips-{kind}", flips=seen.total(), **seen)
@@ -72,7 +70,7 @@ def test_every_truncation_gets_the_right_verdict(kind: str, step: int) -> None:
             assert verdict == log.cut(left, applied=known), (left, known)
             if verdict.state is None:
                 seen["corrupt"] += 1
-                assert disk.content(path) == whole[:left], "a refusal changes nothing"
+                assert disk.content(path) == whole[:left], "a rejected log must not be modified"
                 continue
             seen["clean" if verdict.torn is None else "torn"] += 1
             end = log.batches[log.states.index(verdict.state) - 1].end if verdict.state[1] else 512
@@ -90,23 +88,23 @@ def test_every_lost_sector_gets_the_right_verdict(kind: str) -> None:
     for sector in range(0, LOG_BYTES, 512):
         content = whole[:sector] + bytes(512) + whole[sector + 512 :]
         if content == whole:
-            continue  # it was zeros before
+            continue  # the sector was already zero
         log.disk.replace(log.path, content)
         verdict = judged(log.disk)
         assert verdict == log.lost(sector), sector
         torn += verdict.torn is not None
-    assert torn == (3 if kind == "unsynced" else 0)  # the sectors of the batch of three
+    assert torn == (3 if kind == "unsynced" else 0)  # one batch spans three sectors
 
 
-# ---- many faults at once ----------------------------------------------------------------------
+# ---- combined faults
 
 
 def damage(log: LongLog, prng: Prng) -> Counter[str]:
-    """One to four faults of any kind; what really changed something."""
+    """Injects one to four random faults, and returns those that had an effect."""
     disk = log.disk
     paths = list(log.past[-1])
     for _ in range(1 + min(prng.below(4), prng.below(4))):
-        # The newest segments are where the verdict is not simply "corrupt".
+        # Prefer the last segment, because faults elsewhere are always classified as corruption.
         path = paths[-1 if prng.chance(3, 4) else prng.below(len(paths))]
         size = len(disk.content(path))
         sector = prng.below(LOG_BYTES // 512)
@@ -142,7 +140,7 @@ def put(disk: VirtualDisk, path: Path, sector: int, data: bytes, kind: str) -> N
 
 
 def run_faults(rounds: int, seed: int) -> Counter[str]:
-    """That many damaged logs; what happened."""
+    """Checks `rounds` randomly corrupted logs and returns the counters."""
     log, prng = LongLog(), Prng(seed)
     good = log.past[-1]
     known = {*log.states, *log.unsynced}
@@ -151,16 +149,16 @@ def run_faults(rounds: int, seed: int) -> Counter[str]:
     for _ in range(rounds):
         fired = damage(log, prng)
         changed = [path for path in good if log.disk.content(path) != good[path]]
-        # A member knows what it applied; one that rebuilds its store knows only the log's commit.
+        # A member knows its applied index, unless it is rebuilding its store from the log.
         applied = log.applied if prng.chance(1, 2) else 0
         verdict = judged(log.disk, applied=applied)
         seen.update(fired)
         seen["faults"] += fired.total()
         if verdict.state is None:
-            assert changed, "a sound log was refused"
+            assert changed, "an intact log was rejected"
             seen["refused"] += 1
         else:
-            assert verdict.state in known, "what is served was once the log"
+            assert verdict.state in known, "the recovered state must be an earlier state of the log"
             assert len(verdict.state.entries) >= applied
             assert len(verdict.state.entries) >= verdict.state.hard_state.commit
             is_whole = verdict.state == log.states[-1]
@@ -171,7 +169,7 @@ def run_faults(rounds: int, seed: int) -> Counter[str]:
     return seen
 
 
-def test_many_faults_at_once_never_serve_what_was_not_the_log() -> None:
+def test_combined_faults_recover_only_earlier_states() -> None:
     seen = run_faults(1000, seed=1)
     kinds = ("bit flipped", "sector zeroed", "sector stale", "write misdirected", "file cut")
     for kind in (*kinds, "file of the past", "refused", "whole", "shorter"):

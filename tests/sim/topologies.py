@@ -28,7 +28,7 @@ _CLIENT: Final = 800
 _POLL_NS: Final = 50 * MS
 _RECOVERY_NS: Final = 20 * SECOND
 _WARM_UP_NS: Final = 2 * SECOND
-"""Learners start to use their sources only while there are writes."""
+"""Learners use their relays only while there are writes."""
 _NARROW_NS: Final = 8 * SECOND
 _LAG_MAX_NS: Final = 3 * SECOND
 """Three election timeouts. The leader should take over within two."""
@@ -52,7 +52,7 @@ class Topologies:
             run_script(self._world, clients.door, self._throttle_sources())
 
     def _wait(self, condition: Callable[[], bool], timeout_ns: int = 10**18) -> Waiting:
-        """Whether the condition came true before the timeout and the end of the safety phase."""
+        """Waits for the condition. Returns False on a timeout or at the end of the safety phase."""
         deadline_ns = self._world.now_ns + timeout_ns
         while not self._faults.over and self._world.now_ns < deadline_ns:
             if condition():
@@ -61,7 +61,7 @@ class Topologies:
         return False
 
     def _is_healthy(self) -> bool:
-        """Whether the cluster has its final size, and all members follow one leader."""
+        """Returns whether the cluster has its final size and all members have the same leader."""
         cluster, leader = self._cluster, self._cluster.leader()
         members = cluster.members()
         processes = [cluster.of_member(member_id) for member_id in members]
@@ -80,7 +80,7 @@ class Topologies:
         )
 
     def _pause_faults(self) -> Waiting:
-        """Pauses the faults until further notice; True once the cluster has settled."""
+        """Pauses the random faults. Returns True once the cluster is stable."""
         self._faults.paused = True
         yield from self._wait(self._is_healthy)
         yield Sleep(2 * self._world.election_ns)
@@ -183,7 +183,7 @@ class Topologies:
             yield Sleep(self._rng.between(10, 20) * SECOND)
 
     def _throttle_source(self) -> Script:
-        """Writes more than the leader's link to a relaying learner carries; the rest keep up."""
+        """Overloads the leader's link to a relaying learner, and checks that the others keep up."""
         world, cluster, leader = self._world, self._cluster, self._cluster.leader()
         assert leader is not None, "the cluster is healthy"
         ids, term = leader.raft.conf.learners, leader.raft.term
@@ -220,7 +220,8 @@ class Topologies:
                     if p is not slow and p.serving and p.raft.commit_index < due:
                         self._fail(
                             "learner lag",
-                            f"{p.name} lacks entry {due} after {_LAG_MAX_NS // SECOND} s, although "
-                            f"only the link from {leader.name} to {slow.name} is narrow",
+                            f"{p.name} lacks entry {due} after {_LAG_MAX_NS // SECOND} s, "
+                            f"although only the link from {leader.name} to {slow.name} is "
+                            "throttled",
                         )
             yield Sleep(45 * MS)

@@ -1,8 +1,8 @@
-"""Users whose rights change under them, and the administrator who gives and takes these.
+"""Simulated users, and an administrator that keeps changing their permissions.
 
-All users are after the same few keys, which an administrator among them always writes, so there
-is always something to be seen that somebody may not see. Each proves who he is by a certificate, a
-login or a lasting token, and goes on with what he has until it is refused.
+All users access the same few keys, which root writes continuously, so there is always new data that
+some user may not read. Each user authenticates with a certificate, a login or a long-lived token,
+and reuses it until it is rejected.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ _TOKENS: Final = "/kvstore.auth.v1.Tokens/"
 _LEASE: Final = "/etcdserverpb.Lease/"
 _LOCKING: Final = "/v3lockpb.Lock/"
 LOCK: Final = b"a-lock"
-"""The name of the lock that all want. Its keys lie below, before all that others watch."""
+"""The name of the contended lock. Its keys sort before all keys that other clients watch."""
 _FIRST_CLIENT: Final = 600
 _FIRST_WATCHER: Final = 700
 _FIRST_LEASE: Final = 7_000_000
 _ALL: Final = (b"u", b"v")
-"""The keys of users, as a range."""
+"""The range of all user keys."""
 _SERVICES: Final = (b"/kvstore/services/", b"/kvstore/services0")
 _THERE_ALREADY: Final = (errors.USER_EXISTS, errors.ROLE_EXISTS, errors.TOKEN_EXISTS)
 STEPS: Final = (
@@ -62,7 +62,7 @@ STEPS: Final = (
     (1, "user deleted"),
     (3, "user made"),
 )
-"""What the administrator does, and how often it is drawn."""
+"""The administrator's actions and their weights."""
 _TAKING: Final = frozenset(
     (
         *("permission taken", "role taken", "password changed", "token revoked"),
@@ -78,21 +78,22 @@ _KINDS: Final = (
 
 
 def user_key(number: int) -> bytes:
-    """One of the keys that users are after."""
+    """Returns one of the contended keys."""
     return b"u%d" % number
 
 
 class Administrator:
-    """Makes the users, and then never leaves them in peace."""
+    """Creates the users, then continuously changes their credentials and permissions."""
 
     def __init__(self, clients: Clients) -> None:
         self.names = [f"user{number}" for number in range(clients.cluster.params.users)]
         self.passwords: dict[str, str] = {}
-        """The newest that was asked for; whether it was set is not always known."""
+        """The last requested password of each user, which may not have taken effect."""
         self.secrets: dict[str, Badge] = {}
-        """Lasting tokens by user, also revoked ones."""
+        """The last long-lived token of each user, even if it was revoked."""
         self.victims: dict[str, User] = {}
-        """Who tries at once what was just taken from him, before every member has heard of it."""
+        """Clients that try a revoked access immediately, before all members have applied the
+        revocation."""
         self._clients = clients
         self._params = clients.cluster.params
         self._world = clients.cluster.world
@@ -100,7 +101,7 @@ class Administrator:
         self._serial = 0
 
     def script(self, chance: Prng) -> Script:
-        """The whole seed."""
+        """Sets up authentication, then makes random changes until the clients stop."""
         yield Sleep(chance.below(SECOND))
         for method, request in self._beginnings():
             while not self._clients.stopped:
@@ -117,7 +118,8 @@ class Administrator:
             if answer.told is Told.OK:
                 self._world.fire(f"users: {what}")
                 if what in _TAKING:
-                    # Other keys than theirs have leases that no history tells of.
+                    # Read only user keys, because other keys have leases that are not in the
+                    # history.
                     taken = what == "permission taken" and request.key.startswith(b"u")
                     keys = (request.key, request.range_end) if taken else _ALL
                     yield from self.victims[name].grab(*keys)
@@ -148,7 +150,8 @@ class Administrator:
             yield "RoleGrantPermission", self._grant(name, _ALL, auth_pb2.Permission.READWRITE)
             below = (LOCK + b"/", LOCK + b"0")
             yield "RoleGrantPermission", self._grant(name, below, auth_pb2.Permission.READWRITE)
-            if name != self.names[0]:  # he may look only while nobody is asked
+            # the first user can look up services only while authentication is off
+            if name != self.names[0]:
                 yield "RoleGrantPermission", self._grant(name, _SERVICES, auth_pb2.Permission.READ)
         yield "AuthEnable", rpc_pb2.AuthEnableRequest()
 
@@ -168,7 +171,7 @@ class Administrator:
         return rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
 
     def _draw(self, chance: Prng) -> tuple[str, str, str, Any]:
-        """The next step: what it does, to whom, the method, and the request."""
+        """Returns the next action as (description, user, method path, request)."""
         name, role = chance.pick(self.names), chance.pick(self.names)
         what = chance.weighted(STEPS)
         request: Any
@@ -218,7 +221,7 @@ class Administrator:
 
 
 def start_users(clients: Clients, administrator: Administrator) -> list[Watcher]:
-    """Begins the administrator and all users, if the seed has any; returns those that watch."""
+    """Starts the administrator and users if the seed has any, and returns their watchers."""
     params, world = clients.cluster.params, clients.cluster.world
     if not params.users:
         return []
@@ -237,7 +240,7 @@ def start_users(clients: Clients, administrator: Administrator) -> list[Watcher]
 
 
 def needs_of(request: Request) -> Iterator[Need]:
-    """What a request takes."""
+    """Yields the permissions that a request requires."""
     if isinstance(request, Put | Delete):
         yield Need(True, request.key, getattr(request, "end", None) or b"")
     elif isinstance(request, Range):
@@ -250,7 +253,7 @@ def needs_of(request: Request) -> Iterator[Need]:
 
 
 class User:
-    """Somebody who tries what he may not, too."""
+    """A client that sends both permitted and forbidden requests."""
 
     def __init__(
         self, clients: Clients, administrator: Administrator, name: str, client: int, chance: Prng
@@ -266,7 +269,7 @@ class User:
         self._leases = 0
 
     def script(self) -> Script:
-        """Works until the clients stop."""
+        """Sends requests until the clients stop."""
         clients, chance = self._clients, self._chance
         yield Sleep(chance.below(2 * SECOND))
         while not clients.stopped:
@@ -280,7 +283,7 @@ class User:
                 yield from self._lock(clients.some_process(chance), self._badge)
 
     def grab(self, key: bytes, end: bytes) -> Script:
-        """Reads what was his a moment ago, at members that may not have heard."""
+        """Reads keys whose permission was just revoked, from members that may be lagging."""
         clients, chance = self._clients, self._chance
         for _ in range(2):
             badge = self._badge or Badge(self._name)
@@ -292,7 +295,7 @@ class User:
         yield from self.act()
 
     def act(self) -> Script:
-        """One request, with the proof that he has; a new one if he has none."""
+        """Sends one request, obtaining credentials first if needed."""
         clients, chance = self._clients, self._chance
         process = clients.some_process(chance)
         if self._badge is None:
@@ -308,7 +311,7 @@ class User:
         self._note(done, badge)
 
     def _prove(self, process: Process) -> Script:
-        """Finds a way to say who he is."""
+        """Obtains credentials of a random type."""
         chance, administrator = self._chance, self._administrator
         how = (
             "certificate"
@@ -356,7 +359,7 @@ class User:
         return Txn((Compare(other, "create", ">", 0),), (put,), (Range(key),))
 
     def _note(self, done: Operation, badge: Badge) -> None:
-        """What it was good for, if anything."""
+        """Reports a successful access to the invariants, or handles a rejection."""
         if done.outcome is Outcome.OK:
             lags = isinstance(done.request, Range) and done.request.serializable
             newest = _newest(done.response) if lags else 0
@@ -373,7 +376,7 @@ class User:
             self._badge = None
 
     def _lock(self, process: Process, badge: Badge) -> Script:
-        """Takes the lock for a while, on a lease that he renews, and lets go of it."""
+        """Acquires the lock, renews its lease a few times, and releases it."""
         chance, world, params = self._chance, self._world, self._params
         self._leases += 1
         lease = _FIRST_LEASE + self._client * 10_000 + self._leases
@@ -414,7 +417,7 @@ class User:
             world.show("used", Use(badge, (key,), began_ns))
 
     def _look_up(self, process: Process, badge: Badge) -> Script:
-        """Asks the registry for a service."""
+        """Looks up a service in the registry."""
         service = service_of(0)
         began_ns = self._world.now_ns
         request = registry_pb2.GetInstancesRequest(
@@ -445,7 +448,7 @@ def _newest(response: Response) -> int:
 
 
 class UserWatcher(Watcher):
-    """A user who watches keys that he may not always read."""
+    """A watcher whose user may lose read permission."""
 
     def __init__(
         self, clients: Clients, administrator: Administrator, name: str, client: int, chance: Prng

@@ -1,9 +1,9 @@
-"""A log of 4 KiB with everything known about it, and what the design says of it when damaged.
+"""A 4 KiB WAL with a known layout, and the expected verdict for each kind of corruption.
 
-`Log.verdict` is written from the rules (torn: only an unfinished batch at the end, of which a
-sector is missing or in which the file ends, with nothing that says it was synced; corrupt:
-everything else), on what is known of how the log was made. It reads no batch head and computes
-no checksum, so it cannot share a mistake with the code that does.
+The verdicts follow the specification. A log is torn if its last batch is incomplete (a sector is
+missing or the file ends inside it) and nothing records that batch as synced. Anything else is
+corruption. The model uses only how the log was written and parses no headers or checksums, so it
+cannot share a bug with the product.
 """
 
 from __future__ import annotations
@@ -36,14 +36,15 @@ _IDENTITY: Final = WalIdentity(0xC1, 0xA)
 
 
 class State(NamedTuple):
-    """What a log says; entry 1 is the first."""
+    """The contents of a log that starts at entry 1."""
 
     hard_state: HardState
     entries: tuple[Entry, ...]
 
 
 class Verdict(NamedTuple):
-    """`torn`: where the unfinished end begins; None: clean. `state` None: corrupt."""
+    """The result of opening a log. `state` is None if it is corrupt, and `torn` is the offset of a
+    torn tail, if any."""
 
     state: State | None
     torn: int | None = None
@@ -53,18 +54,18 @@ CORRUPT: Final = Verdict(None)
 
 
 class Batch(NamedTuple):
-    """Where a batch stands. From `used` to `end` it is zeros."""
+    """The offsets of a batch. The bytes from `used` to `end` are zero."""
 
     start: int
     used: int
     end: int
     synced: int
-    """Everything before this byte was synced when it was written, and it says so."""
+    """The offset up to which the log was synced, as recorded in this batch."""
 
 
 @dataclass
 class Log:
-    """A log that was written batch by batch; `states[n]` is what its first n batches say."""
+    """A log written batch by batch. `states[n]` is its state after the first n batches."""
 
     disk: VirtualDisk = field(default_factory=lambda: VirtualDisk(Prng(0)))
     states: list[State] = field(default_factory=lambda: [State(EMPTY_HARD_STATE, ())])
@@ -80,13 +81,13 @@ class Log:
 
     @property
     def path(self) -> Path:
-        """The newest segment's file."""
+        """The path of the last segment."""
         return DIRECTORY / self.disk.session().list(DIRECTORY)[-1]
 
     def write(
         self, entries: list[Entry], hard_state: HardState | None = None, *, sync: bool
     ) -> None:
-        """One batch; its entries replace those from their first index on."""
+        """Writes one batch, whose entries replace any conflicting suffix."""
         self.wal.write(self.wal.encode(hard_state, entries), sync)
         old = self.states[-1]
         kept = old.entries[: entries[0].index - 1] if entries else old.entries
@@ -96,7 +97,7 @@ class Log:
             self.synced = self.batches[-1].end
 
     def close(self) -> None:
-        """An orderly end, which notes that all is synced if there is room for it."""
+        """Closes the log, which records the final sync if the segment has space."""
         self.wal.close()
         before = self.batches[-1].end
         self.synced = before
@@ -111,18 +112,18 @@ class Log:
             end = -(-used // SECTOR) * SECTOR
             self.batches.append(Batch(start, used, end, self.synced))
 
-    # ---- what the design says ----------------------------------------------------------------
+    # ---- expected verdicts
 
     def flipped(self, at: int) -> Verdict:
-        """The verdict over this log with one bit of the byte `at` changed."""
+        """Returns the expected verdict with one bit flipped in the byte at `at`."""
         end = self.batches[-1].end
         if at < end + SECTOR:
-            return CORRUPT  # no sector of a batch has only one bit set, so none can vanish
-        # Behind a sector that was never written stands something: a batch without its head.
+            return CORRUPT  # no batch sector has a single set bit, so a flip cannot zero one
+        # Data after an unwritten sector looks like a batch whose header was lost.
         return Verdict(self.states[-1], torn=end)
 
     def lost(self, at: int) -> Verdict:
-        """The verdict over this log with the sector `at` zero, which it was not."""
+        """Returns the expected verdict with the nonzero sector at `at` zeroed."""
         if at < SECTOR:
             return CORRUPT
         number = next(n for n, batch in enumerate(self.batches) if batch.start <= at < batch.end)
@@ -134,7 +135,7 @@ class Log:
         return Verdict(self.states[number], torn=None if is_gone else batch.start)
 
     def cut(self, left: int, *, applied: int = 0) -> Verdict:
-        """The verdict over the first `left` bytes of this log."""
+        """Returns the expected verdict with the log truncated to `left` bytes."""
         if left < SECTOR:
             return CORRUPT
         whole = sum(batch.used <= left for batch in self.batches)
@@ -147,7 +148,7 @@ class Log:
 
 
 def judged(disk: VirtualDisk, *, applied: int = 0) -> Verdict:
-    """What opening a log says."""
+    """Opens the log with the product's code and returns the actual verdict."""
     try:
         _, recovered = Wal.open(
             disk.session(), DIRECTORY, keep_after=0, applied=applied, segment_bytes=LOG_BYTES
@@ -159,7 +160,7 @@ def judged(disk: VirtualDisk, *, applied: int = 0) -> Verdict:
 
 
 def some(first: int, last: int, term: int, size_bytes: int = 10) -> list[Entry]:
-    """Entries that differ in every field."""
+    """Returns entries with distinct contents."""
     return [
         Entry(index, term, EntryKind.NORMAL, (b"%d/%d " % (index, term) * size_bytes)[:size_bytes])
         for index in range(first, last + 1)
@@ -167,7 +168,7 @@ def some(first: int, last: int, term: int, size_bytes: int = 10) -> list[Entry]:
 
 
 def kinds_of_log() -> dict[str, Log]:
-    """Logs of 4 KiB in every state that matters."""
+    """Returns 4 KiB logs in each relevant state."""
     closed = Log()
     closed.write(some(1, 1, 1), HardState(1, 2, 0), sync=True)
     closed.write(some(2, 3, 1, 300), sync=True)
@@ -175,19 +176,19 @@ def kinds_of_log() -> dict[str, Log]:
     closed.write(some(4, 6, 1, 200), HardState(1, 2, 4), sync=True)
     closed.close()
 
-    unsynced = Log()  # two batches beyond the last sync, one of several sectors
+    unsynced = Log()  # two unsynced batches, one spanning several sectors
     unsynced.write(some(1, 2, 1, 100), HardState(1, 2, 0), sync=True)
     unsynced.write(some(3, 3, 1, 20), sync=True)
     unsynced.write(some(4, 5, 1, 500), sync=False)
     unsynced.write(some(6, 6, 1), HardState(1, 2, 3), sync=False)
 
-    replaced = Log()  # a new leader's entries took the place of some
+    replaced = Log()  # later leaders overwrote some entries
     replaced.write(some(1, 5, 1, 60), HardState(1, 2, 2), sync=True)
     replaced.write(some(3, 4, 2, 250), HardState(2, 3, 2), sync=True)
     replaced.write(some(4, 4, 3, 30), HardState(3, 1, 3), sync=True)
     replaced.write(some(5, 7, 3, 100), sync=False)
 
-    full = Log()  # to its last byte, with a value of zeros
+    full = Log()  # completely full, with one all-zero value
     full.write(some(1, 1, 1, 700), HardState(1, 2, 0), sync=True)
     full.write([Entry(2, 1, EntryKind.NORMAL, bytes(1300))], sync=True)
     full.write(some(3, 3, 1, 400), sync=True)
@@ -197,14 +198,15 @@ def kinds_of_log() -> dict[str, Log]:
 
 
 class LongLog:
-    """Several segments, entries replaced, torn ends erased; and all that ever stood in them."""
+    """A multi-segment log with overwritten entries and erased torn tails, and all its past
+    contents."""
 
     def __init__(self) -> None:
         self.disk = VirtualDisk(Prng(5))
         self.disk.session().make_dir(DIRECTORY)
         self.states = [State(EMPTY_HARD_STATE, ())]
         self.unsynced: list[State] = []
-        """With the entries of writes that a crash tore: a file of the past may hold them whole."""
+        """States that include torn writes, which an earlier version of a file may hold intact."""
         self.past: list[dict[Path, bytes]] = []
         """The files after every write."""
         wal = Wal.create(self.disk.session(), DIRECTORY, _IDENTITY, segment_bytes=LOG_BYTES)
@@ -224,7 +226,7 @@ class LongLog:
         self.applied = self.states[-1].hard_state.commit
 
     def files(self) -> dict[Path, bytes]:
-        """What the segments hold."""
+        """Returns the contents of each segment."""
         names = self.disk.session().list(DIRECTORY)
         return {DIRECTORY / name: self.disk.content(DIRECTORY / name) for name in names}
 

@@ -1,4 +1,4 @@
-"""Watching clients: they begin anywhere in time, stall, lose their stream, and go on elsewhere."""
+"""Watch clients that start at any revision, stall, disconnect and resume on other members."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _FILTERS: Final = {
 
 
 class Watcher:
-    """One client with one watch at a time, for the whole seed."""
+    """A client that keeps one watch open at a time."""
 
     def __init__(self, clients: Clients, number: int, chance: Prng) -> None:
         self.client = 300 + number
@@ -36,13 +36,13 @@ class Watcher:
         self._stream: Stream | None = None
         self._serial = 0
         self._resume_at = 0
-        """The revision to go on from; 0: the watch begins anew."""
+        """The revision from which to resume, or 0 to start a new watch."""
         self._template: dict[str, Any] = {}
         self._badge: Badge = ROOT
         self._world.after(chance.below(3 * SECOND), self._open)
 
     def stop(self) -> None:
-        """Begins no other watch; the present one goes on."""
+        """Resumes reading from the current watch if it is stalled."""
         if self._stream is not None:
             self._stream.read_on()
 
@@ -88,7 +88,7 @@ class Watcher:
         self._world.after(chance.between(100, 8_000) * MS, self._disturb, serial)
 
     def _draw(self) -> dict[str, Any]:
-        """A new watch: where, what, and from when."""
+        """Draws the range, start revision and options of a new watch."""
         chance, clients = self._chance, self._clients
         keys = clients.cluster.params.keys
         key: bytes = b"k%d" % chance.below(keys)
@@ -122,10 +122,10 @@ class Watcher:
         if self._stream is not None:
             self._stream.send(request.SerializeToString())
 
-    # ---- living with it --------------------------------------------------------------------
+    # ---- running watches
 
     def _disturb(self, serial: int) -> None:
-        """What a client does to its watch: stalls, asks for progress, leaves, or nothing."""
+        """Randomly stalls, requests progress, reconnects or restarts the watch."""
         if serial != self._serial or self._stream is None or self._clients.stopped:
             return
         chance = self._chance
@@ -163,16 +163,16 @@ class Watcher:
         if response.canceled:
             if self._stream is not None:
                 self._stream.close()
-            # What was compacted is gone: the client begins where the past begins now.
+            # After a compaction, resume from the compact revision.
             self._resume_at = response.compact_revision if response.compact_revision else 0
             self._again(serial)
 
     def _follow(self, record: WatchRecord, response: WatchResponse) -> None:
-        """Where this watch would go on elsewhere."""
+        """Updates the revision from which the watch would resume."""
         if response.events and not response.fragment:
             self._resume_at = response.events[-1].kv.mod + 1
         elif response.created and record.start_revision == 0:
-            # "Now" is the moment of this answer: what came before it is not ours.
+            # A watch without a start revision begins after this response's revision.
             self._resume_at = max(self._resume_at, response.revision + 1)
         elif response.progress:
             self._resume_at = max(self._resume_at, response.revision + 1)

@@ -1,8 +1,7 @@
-"""True time, the queue of everything that will happen, the trace, and those who watch.
+"""The simulation kernel: true time, the event queue, the trace and the observers.
 
-Events of one instant happen in an order that the seed shuffles. The trace is one line per event;
-its running SHA-256 is what two runs of one seed are compared by, the lines themselves are kept
-only when asked for.
+Simultaneous events run in an order that the seed determines. The trace has one line per event, and
+two runs are compared by its SHA-256. The lines themselves are kept only on request.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ US: Final = 1_000
 MS: Final = 1_000_000
 SECOND: Final = 1_000_000_000
 TICK: Final = 10 * MS
-"""What campaigns count by: ten milliseconds of true time."""
+"""The unit of campaign length: 10 ms of true time."""
 
 _MASK: Final = (1 << 64) - 1
 _LINES_HASHED_AT: Final = 512
@@ -59,7 +58,7 @@ _HOOKS: Final = (
 
 
 class World:
-    """Everything there is during one seed."""
+    """The global state of one seed."""
 
     def __init__(self, params: Params, *, keep_log: bool = False) -> None:
         self.params = params
@@ -67,20 +66,20 @@ class World:
         self.now_ns = 0
         self.processes: dict[str, Process] = {}
         self.acting: Process | None = None
-        """Whose code runs at this instant, on its loop or in one of its threads."""
+        """The process whose code is running now, on its loop or in a worker."""
         self.chronicle = Chronicle(self)
         self.decided: tuple[Mapping[int, Member], int] = ({}, 0)
-        """The members as whoever has applied most had them, and as of which entry."""
+        """The membership on the process with the highest applied index, and that index."""
         self.books: dict[Any, Any] = {}
-        """What the invariants share; see `tests.sim.books.shelf`."""
+        """The invariants' shared state; see `tests.sim.books.shelf`."""
         self.outdated: list[Process] = []
-        """What is left of a cluster that has ended; its clients know no better than to ask it."""
+        """Processes left over from an earlier cluster, which clients may still contact."""
         self.inherit: Callable[[Machine], None] | None = None
-        """Set between the end of a cluster and the first start of its successor, whose state it
-        receives. Responses that arrive meanwhile are from the old cluster and are not shown."""
+        """Set between the loss of a cluster and its successor's first start, and called with the
+        successor's state. Responses in between come from the old cluster and are not reported."""
         self.violation: Violated | None = None
         self.fired: Counter[str] = Counter()
-        """How often each kind of fault really happened."""
+        """The number of faults of each kind that took effect."""
         self.lines: list[str] | None = [] if keep_log else None
         self._heap: list[tuple[int, int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._count = 0
@@ -93,20 +92,20 @@ class World:
     # ---- time ------------------------------------------------------------------------------
 
     def at(self, time_ns: int, event: Callable[..., None], *args: Any) -> None:
-        """Calls `event(*args)` at this time; a time in the past is now."""
+        """Schedules `event(*args)` at `time_ns`, or now if that is in the past."""
         self._count += 1
-        # A linear congruential step is enough to shuffle what happens at the same instant.
+        # A linear congruential generator is good enough to order simultaneous events.
         self._mix = mix = (self._mix * 6364136223846793005 + 1442695040888963407) & _MASK
         when = time_ns if time_ns > self.now_ns else self.now_ns
         heapq.heappush(self._heap, (when, mix >> 40, self._count, event, args))
 
     def after(self, delay_ns: int, event: Callable[..., None], *args: Any) -> None:
-        """Calls `event(*args)` after this long."""
+        """Schedules `event(*args)` after `delay_ns`."""
         self.at(self.now_ns + delay_ns, event, *args)
 
     def run(self, until_ns: int, stop: Callable[[], bool] | None = None) -> None:
-        """Lets everything happen that is due up to then; ends early when `stop` says so, or when
-        a promise is broken. `stop` is asked after every event."""
+        """Runs all events up to `until_ns`. Stops early on a violation or if `stop`, which is
+        called after every event, returns True."""
         heap = self._heap
         while heap and heap[0][0] <= until_ns:
             self.now_ns, _, _, event, args = heapq.heappop(heap)
@@ -119,23 +118,23 @@ class World:
 
     @property
     def events(self) -> int:
-        """How many events there have been, those still to come included."""
+        """The number of events scheduled so far."""
         return self._count
 
     @property
     def tick(self) -> int:
-        """Ticks of true time that have passed."""
+        """The elapsed true time in ticks."""
         return self.now_ns // TICK
 
-    # ---- what processes have done ----------------------------------------------------------
+    # ---- process reports
 
     def note_changes(self, p: Process, changes: Iterable[Any]) -> None:
-        """A process has applied these."""
+        """Records the changes that a process applied."""
         if not self.is_outdated(p):
             self.chronicle.note(p.name, changes)
 
     def note_state(self, p: Process, machine: Machine) -> None:
-        """A process goes on from this state."""
+        """Records a process's state after a start or snapshot install."""
         if not self.is_outdated(p):
             inherit, self.inherit = self.inherit, None
             if inherit is not None:
@@ -144,20 +143,20 @@ class World:
             self.note_members(p, machine)
 
     def note_members(self, p: Process, machine: Machine) -> None:
-        """A process has got this far."""
+        """Updates `decided` if this process has the highest applied index."""
         if machine.applied_index > self.decided[1] and not self.is_outdated(p):
             self.decided = machine.members, machine.applied_index
 
     @property
     def election_ns(self) -> int:
-        """The longest election timeout of anybody."""
+        """The longest election timeout of any member."""
         configs = [process.config for process in self.processes.values()]
         return max(config.election_ms for config in configs) * MS
 
     # ---- trace -----------------------------------------------------------------------------
 
     def log(self, line: str) -> None:
-        """One event, one line."""
+        """Appends a line to the trace."""
         stamped = f"{self.now_ns} {line}"
         unhashed = self._unhashed
         unhashed.append(stamped)
@@ -172,18 +171,18 @@ class World:
         self._unhashed.clear()
 
     def trace_sha256(self) -> str:
-        """The digest of the trace so far."""
+        """Returns the digest of the trace so far."""
         self._hash()
         return self._digest.copy().hexdigest()
 
     def fire(self, kind: str, times: int = 1) -> None:
-        """A fault of this kind has really happened."""
+        """Counts a fault that took effect."""
         self.fired[kind] += times
 
-    # ---- those who watch -------------------------------------------------------------------
+    # ---- observers
 
     def watch(self, invariants: Iterable[Invariant]) -> None:
-        """Shows everything to these from now on, each only what it has asked for."""
+        """Registers the hooks that these invariants override."""
         for invariant in invariants:
             self._watching.append(type(invariant))
             for name in _HOOKS:
@@ -191,7 +190,7 @@ class World:
                     self._hooks[name].append(getattr(invariant, name))
 
     def begin_anew(self) -> None:
-        """The cluster has ended, and another one begins with new invariants and empty books."""
+        """Replaces all invariants and shared state when a new cluster starts."""
         self.books.clear()
         self.chronicle = Chronicle(self)
         self.decided = ({}, 0)
@@ -201,18 +200,18 @@ class World:
         self.watch([kind(self) for kind in watching])
 
     def is_outdated(self, what: object) -> bool:
-        """Whether this is a process of a cluster that has ended."""
+        """Returns whether this is a process of an earlier cluster."""
         return any(what is process for process in self.outdated)
 
     def hooks(self, name: str) -> list[Callable[..., None]]:
-        """Who wants to see this; the list grows with `watch`."""
+        """Returns the live list of callbacks registered for a hook."""
         return self._hooks[name]
 
     def show(self, name: str, *what: Any) -> None:
-        """Calls a hook of all invariants; the first that objects ends the seed.
+        """Calls a hook on all invariants. The first violation ends the seed.
 
-        Nothing is raised here: much of this is called from within the product, which would
-        handle the exception as one of its own.
+        Violations are recorded instead of raised, because the caller is often product code that
+        would catch the exception.
         """
         if self.outdated and what and self.is_outdated(what[0]):
             return
@@ -225,10 +224,10 @@ class World:
                 self.violate(violated)
                 return
             except (StorageError, ProcessDied):
-                continue  # What it looked at is damaged, or gone: there is nothing to be seen.
+                continue  # The observed store is corrupt or its process is dead.
 
     def violate(self, violated: Violated) -> None:
-        """A promise was broken; the first one counts."""
+        """Records a violation unless there already is one."""
         if self.violation is None:
             self.violation = violated
             self.log(f"violated {violated}")
