@@ -466,7 +466,7 @@ TARGETS = (
         mend=_mend_list,
     ),
     Target(
-        "peer answer",
+        "peer response",
         plain(_feed_answer),
         (EtcdError,),
         lambda: [msgpack.packb(each) for each in ([True, [1, 2]], [True, None], [False, 14, "no"])],

@@ -325,7 +325,7 @@ def _stream(name: str, feed: Feed, seeds: Callable[[], list[bytes]], message: An
 TARGETS = (
     *(
         Target(
-            f"answer {kind}",
+            f"response {kind}",
             plain(_answer(kind)),
             (KvError, DecodeError),
             lambda kind=kind: [_ANSWERS[kind].SerializeToString(), b""],  # type: ignore[misc]

@@ -206,7 +206,7 @@ def _http1(connect: Callable[[_Doors], Any], *, with_http1: bool = True) -> Any:
                 sock.lose()
                 await settle(2)
                 if found is None:
-                    return "no answer" if not sock.written else "HTTP/2"
+                    return "no response" if not sock.written else "HTTP/2"
                 return found[1].decode()
 
             def feed(data: bytes) -> None:

@@ -35,7 +35,7 @@ def _feed_file(data: bytes) -> None:
         for finding in explain(world, "payment", each.name.namespace, "order.shop").findings:
             finding.text.encode()
     if found.mistakes or not found.documents:
-        raise Refused("mistakes")
+        raise Refused("invalid")
 
 
 def _feed_stored(data: bytes) -> None:

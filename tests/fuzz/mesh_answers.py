@@ -32,7 +32,7 @@ def _feed_documents(data: bytes) -> None:
 
     found = read(data, "f", Scope("shop"))
     if found.mistakes or not found.documents:
-        raise Refused("mistakes")
+        raise Refused("invalid")
     policies = Policies(found.documents)
     translation = Translation(policies, SHOP)
     hosts = {

@@ -85,7 +85,7 @@ def _log(*batches: tuple[HardState | None, list[Entry]]) -> bytes:
 
 def _log_seeds() -> list[bytes]:
     small = [(HardState(1, 2, 0), [_entry(1)]), (HardState(1, 2, 1), [_entry(2), _entry(3)])]
-    rewritten = [(None, [_entry(1), _entry(2), _entry(3)]), (None, [_entry(2, b"anew")])]
+    rewritten = [(None, [_entry(1), _entry(2), _entry(3)]), (None, [_entry(2, b"next")])]
     full = [(None, [_entry(1, bytes(1200)), _entry(2, b"x" * 1700)]), (None, [_entry(3)])]
     return [_log(), _log(*small), _log(*rewritten), _log(*full)]
 

@@ -159,7 +159,7 @@ def test_command_with_wrong_field_types_is_rejected(fields: object) -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"",
         b"\xc1",
@@ -167,20 +167,20 @@ def test_command_with_wrong_field_types_is_rejected(fields: object) -> None:
         *map(msgpack.packb, ([], [True], [False, 0, "x"], [False, 99, "x"], 7)),
     ],
 )
-def test_malformed_peer_response_is_rejected(answer: bytes) -> None:
+def test_malformed_peer_response_is_rejected(response: bytes) -> None:
     with pytest.raises(EtcdError) as raised:
-        read_answer(answer)
+        read_answer(response)
     assert raised.value == UNREADABLE_ANSWER
 
 
-@pytest.mark.parametrize("question", [7, [1, "x"], {}, [1, 2], None, [[1], True]])
-def test_malformed_peer_request_is_rejected(question: object) -> None:
+@pytest.mark.parametrize("payload", [7, [1, "x"], {}, [1, 2], None, [[1], True]])
+def test_malformed_peer_request_is_rejected(payload: object) -> None:
     async def handler(asked: Any) -> Any:
         integers_of(asked)
         return integer_and_flag_of(asked)
 
     with pytest.raises(EtcdError, match="malformed peer request"):
-        read_answer(asyncio.run(answer_call(handler, msgpack.packb(question))))
+        read_answer(asyncio.run(answer_call(handler, msgpack.packb(payload))))
 
 
 @pytest.mark.parametrize("ttls", [7, [], [1, 2], None])

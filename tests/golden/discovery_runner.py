@@ -1,17 +1,18 @@
-"""Runs scripts of the discovery protocol: what one client says, what changes, and what it gets.
+"""Interpreter for xDS traces: one client's requests, resource changes, and the responses.
 
-    client whole                  begins; `delta` (as Envoys talk) if nothing is said
-    steady                        begins as an Envoy that has taken l1, and r1, c1, e1 behind it
-    mean l1 l2                    these listeners are meant for it
-    put cluster c1 endpoints:e1   a resource, or another version of it, and what it refers to
-    want cluster c1 endpoints:e1  the same, but it is yet to be made
-    make cluster c1               … and is made
-    drop cluster c1               there is no such resource any more
-    ask cluster                   a request for `*`, or names; `-name`: no more; `name@3`: it has it
-    ack cluster                   an answer to the last response
-    nack cluster c1: no good      … which it does not take
-    late cluster c1               a request of one that has not seen the last response (`whole`)
-    blank cluster c1              the same of one that names no response at all
+    client whole                  use state-of-the-world xDS (the default is delta, as for Envoy)
+    steady                        start as an Envoy that has accepted l1, r1, c1 and e1
+    mean l1 l2                    assign these listeners to the client
+    put cluster c1 endpoints:e1   create or update a resource, with its references
+    want cluster c1 endpoints:e1  like put, but leave the resource pending
+    make cluster c1               generate a pending resource
+    drop cluster c1               delete a resource
+    ask cluster                   subscribe to `*` or to names; `-name` unsubscribes, and
+                                  `name@3` reports a version that the client already has
+    ack cluster                   ACK the last response
+    nack cluster c1: no good      NACK the last response
+    late cluster c1               send a request with a stale nonce (state of the world only)
+    blank cluster c1              send a request without a nonce (state of the world only)
 
 Responses are printed as `> kind #nonce name@version … gone: name …`.
 """

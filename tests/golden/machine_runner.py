@@ -1,24 +1,24 @@
-"""Golden traces of the state machine: scripts of commands with the exact output under each.
+"""Interpreter for the state machine's golden traces: commands followed by their exact output.
 
-A line that begins with "> " is a command, lines with "| " behind it belong to it, everything else
-up to the next command is its output. KVSTORE_GOLDEN=rewrite writes the outputs anew. The name of a
-file is a claim that the trace shows to be true; its comment lines ("#") may add why.
+A command starts with "> " and continues on lines that start with "| ". The remaining lines up to
+the next command are its output, and "#" starts a comment. KVSTORE_GOLDEN=rewrite regenerates the
+output. Each file is named after the behavior that it checks.
 
-Commands (KEY, END, VALUE may contain escapes such as \\x00; END "\\0" means "and all behind"):
+Commands (KEY, END and VALUE may contain escapes such as \\x00; END "\\0" means all later keys):
   put KEY [VALUE] [lease=N] [prev_kv] [ignore_value] [ignore_lease]
   delete KEY [END] [prev_kv]
   range KEY [END] [rev=N] [limit=N] [sort=TARGET] [order=asc|desc] [keys_only] [count_only]
         [min_mod=N] [max_mod=N] [min_create=N] [max_create=N]
   txn / read_txn, with lines: if KEY[..END] TARGET OP [OPERAND] | then COMMAND | else COMMAND
-        (a nested "then txn" has its lines two deeper)
+        (a nested "then txn" indents its lines by two more spaces)
   batch, with one write command per line: all in one store transaction
-  compact N [keep] (the hash there) | sweep [N] | hash [N] | changes FROM TO | previous KEY REV
+  compact N [keep] (keeps the hash) | sweep [N] | hash [N] | changes FROM TO | previous KEY REV
   revisions | restart
   grant ID TTL | revoke ID | expire TERM ID... [at=MS] | checkpoint ID TTL | leases | keys ID
   term N
   items [at=MS] [if_term=N], with one line per item: keep|new|lease|delete KEY any|absent|REVISION
         [VALUE] [lease=N] [ttl=N] [reason=WORD]: a BATCH command
-  journal [FROM] | bounds RECORDS AGE_MS (restarts with these bounds of the journal)
+  journal [FROM] | bounds RECORDS AGE_MS (restarts with these journal limits)
   alarm raise|clear MEMBER nospace|corrupt | alarms | quota_cost COMMAND
   add ID URL.. | learner ID URL.. | promote ID | remove ID | update ID URL..
   attributes ID NAME URL..
@@ -26,7 +26,7 @@ Commands (KEY, END, VALUE may contain escapes such as \\x00; END "\\0" means "an
   auth enable|disable | user add|delete|password NAME | user grant|revoke NAME ROLE
   role add|delete NAME | role allow NAME read|write|readwrite KEY [END] | role forbid NAME KEY [END]
   token create NAME USER | token revoke NAME | login USER [AUTH_REVISION]
-  as USER[@AUTH_REVISION] COMMAND (a login; "member": a member's own work) | users
+  as USER[@AUTH_REVISION] COMMAND (USER "member" is the member itself) | users
 """
 
 from __future__ import annotations

@@ -1,26 +1,26 @@
-"""The script language of tests/golden/raft: nodes, a wire that is moved by hand, and disks.
+"""Interpreter for the Raft traces, which control nodes, their disks and message delivery.
 
-Nodes are numbers. `random` gives node N a timeout of election_ticks + N - 1, so timing is exact.
+Nodes are identified by number. Node N has a fixed timeout of election_ticks + N - 1.
 
-    nodes 3 [learners=4] [prevote=off] [...]   nodes with an empty log, all in one configuration
-    node 1 conf=1,2 terms=1,1,2 [...]          one node as its disk remembers it (see _node)
+    nodes 3 [learners=4] [prevote=off] [...]   create a cluster with empty logs
+    node 1 conf=1,2 terms=1,1,2 [...]          create a node from persisted state (see _do_node)
     tick N [COUNT] | campaign N | propose N DATA... | read N CONTEXT | transfer N TARGET
-    abstain N [off]                            no leadership for this node, or again
-    abandon N                                  this node gives up its leader
+    abstain N [off]                            prevent N from leading, or allow it again
+    abandon N                                  make N abandon its leader
     conf N add|learner|remove|update NODE      propose a membership change
-    step KIND FROM TO TERM [field=value...]    a message from nowhere
-    ready N | persist N | apply N | reject N   one duty of the caller each
-    feed N MOST                                the next learners get what they lack
-    follow N OTHER                             learner N takes what OTHER knows to be committed
-    go N                                       all duties of one node until it is quiet
-    deliver [A->B] [kind] | drop ... | dup ... messages that are on the wire now
-    settle | elect N                           everything until all is quiet (elect: silently)
-    win N                                      silently, up to the vote that decides
-    cut A B | heal                             a link, both ways
-    restart N [filed|power]                    filed: with nothing of its log in memory;
-                                               power: what was not synced is lost, the state too
-    learn N OTHER                              N asks OTHER what is committed
-    unload N INDEX | fetch N       what memory drops, and what is read back from the disk
+    step KIND FROM TO TERM [field=value...]    inject a message
+    ready N | persist N | apply N | reject N   run one step of Ready processing
+    feed N MOST                                replicate to the next MOST learners
+    follow N OTHER                             relay committed entries from OTHER to learner N
+    go N                                       process Readys until N is idle
+    deliver [A->B] [kind] | drop ... | dup ... deliver, drop or duplicate in-flight messages
+    settle | elect N                           run until all nodes are idle (elect hides the steps)
+    win N                                      run an election up to the deciding vote
+    cut A B | heal                             partition a link in both directions, or restore all
+    restart N [filed|power]                    filed: start with no log entries in memory
+                                               power: lose unsynced writes and the applied state
+    learn N OTHER                              make N query OTHER for the commit index
+    unload N INDEX | fetch N                   evict entries from memory, or read them from disk
     compact N INDEX | snapshot A B | report N PEER failed|unreachable
     status [N...] | progress N | log N | reads N
 """

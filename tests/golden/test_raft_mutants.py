@@ -83,7 +83,7 @@ def _lenient(*, first_commit: bool, one_at_a_time: bool) -> Patches:
 
 
 @mutant(
-    "change_is_refused_before_the_first_commit_of_the_term",
+    "change_is_rejected_before_the_first_commit_of_the_term",
     "r1_add_then_remove_across_terms_cannot_split",
     "r1_two_adds_across_terms_cannot_split",
     "r1_two_removes_across_terms_cannot_split",
@@ -93,7 +93,7 @@ def accepts_a_change_before_its_first_commit() -> Patches:
 
 
 @mutant(
-    "second_change_is_refused_while_one_is_unapplied", "new_leader_inherits_the_unapplied_change"
+    "second_change_is_rejected_while_one_is_unapplied", "new_leader_inherits_the_unapplied_change"
 )
 def accepts_two_changes() -> Patches:
     return _lenient(first_commit=True, one_at_a_time=False)
@@ -116,9 +116,9 @@ def campaigns_during_an_installation() -> Patches:
 
 
 @mutant(
-    "leader_whose_disk_hangs_hands_over",
-    "node_whose_disk_hangs_neither_campaigns_nor_promises_its_vote",
-    "successor_that_does_not_take_over_is_followed_by_the_next",
+    "leader_with_a_stalled_disk_transfers_leadership",
+    "node_with_a_stalled_disk_neither_campaigns_nor_grants_pre_votes",
+    "failed_transfer_is_retried_with_the_next_target",
 )
 def takes_no_notice_of_a_disk_that_hangs() -> Patches:
     return [patch.object(State, "disk_hangs", False)]
@@ -147,9 +147,9 @@ def answers_reads_without_a_round() -> Patches:
 
 
 @mutant(
-    "vote_leaves_only_after_persist",
+    "vote_is_sent_only_after_persist",
     "append_is_acknowledged_only_after_persist",
-    "vote_request_leaves_only_after_own_vote_is_on_disk",
+    "vote_request_is_sent_only_after_own_vote_is_on_disk",
     "snapshot_is_acknowledged_only_after_it_is_installed",
 )
 def sends_promises_at_once() -> Patches:
@@ -159,7 +159,7 @@ def sends_promises_at_once() -> Patches:
     return [patch.object(State, "promise", promise)]
 
 
-@mutant("promise_of_an_older_term_never_leaves")
+@mutant("held_reply_of_an_older_term_is_never_sent")
 def releases_promises_of_an_older_term() -> Patches:
     class Forgiving(int):
         def __eq__(self, other: object) -> bool:
@@ -206,7 +206,7 @@ def marks_overwritten_entries_stable() -> Patches:
     return [patch.object(RaftLog, "written", written)]
 
 
-@mutant("late_append_does_not_cut_off_newer_entries")
+@mutant("late_append_does_not_truncate_newer_entries")
 def truncates_on_every_append() -> Patches:
     def try_append(
         self: RaftLog, prev_index: int, prev_term: int, entries: Sequence[Entry]
@@ -239,7 +239,7 @@ def votes_twice() -> Patches:
     return [patch.object(election, "_has_free_vote", lambda state, candidate: True)]
 
 
-@mutant("learner_asked_to_vote_votes")
+@mutant("learner_grants_vote_requests")
 def learner_refuses_votes() -> Patches:
     original = election.handle_vote
 
@@ -251,15 +251,16 @@ def learner_refuses_votes() -> Patches:
 
 
 @mutant(
-    "pre_vote_is_ignored_while_a_leader_is_heard", "vote_request_is_ignored_while_a_leader_is_heard"
+    "pre_vote_is_ignored_while_a_leader_is_active",
+    "vote_request_is_ignored_while_a_leader_is_active",
 )
 def ignores_the_leaders_lease() -> Patches:
     return [patch.object(State, "hears_leader", lambda self: False)]
 
 
 @mutant(
-    "lower_term_append_is_answered_and_the_old_leader_steps_down",
-    "lower_term_pre_vote_is_refused_with_the_term",
+    "lower_term_append_is_rejected_and_the_old_leader_steps_down",
+    "lower_term_pre_vote_is_rejected_with_the_term",
     "old_leader_learns_the_new_term_from_a_heartbeat_reply",
 )
 def is_silent_to_lower_terms() -> Patches:
@@ -321,7 +322,7 @@ def heartbeats_carry_the_whole_commit_index() -> Patches:
     return [patch.object(timers, "broadcast_heartbeat", broadcast)]
 
 
-@mutant("follower_commits_no_further_than_an_append_vouches_for")
+@mutant("follower_commits_only_up_to_the_last_matching_entry")
 def follower_trusts_the_commit_index_blindly() -> Patches:
     original = core.HANDLERS[Role.FOLLOWER][Append]
 
@@ -344,7 +345,7 @@ def installs_while_entries_are_applied() -> Patches:
     return handler(InstallSnapshot, install)
 
 
-@mutant("removing_a_slow_voter_commits_what_waited_for_it")
+@mutant("removing_a_slow_voter_commits_pending_entries")
 def forgets_to_look_again_after_a_removal() -> Patches:
     return [patch.object(membership, "commit_by_counting", lambda state: None)]
 
@@ -354,12 +355,12 @@ def forgets_reads_after_a_removal() -> Patches:
     return [patch.object(membership, "check_round", lambda state: None)]
 
 
-@mutant("transfer_is_given_up_after_an_election_timeout")
+@mutant("transfer_is_aborted_after_an_election_timeout")
 def never_gives_a_transfer_up() -> Patches:
     return [patch.object(timers, "give_up_late_transfer", lambda state: None)]
 
 
-@mutant("transfer_waits_until_the_target_is_level")
+@mutant("transfer_waits_until_the_target_has_caught_up")
 def hands_over_too_early() -> Patches:
     def hand_over(state: State, peer: int) -> None:
         if peer == state.transferee:
@@ -368,7 +369,7 @@ def hands_over_too_early() -> Patches:
     return [patch.object(transfer, "hand_over_if_level", hand_over)]
 
 
-@mutant("leader_without_a_quorum_steps_down", "learner_does_not_keep_a_leader_in_office")
+@mutant("leader_without_a_quorum_steps_down", "learner_does_not_count_for_the_quorum_check")
 def stays_without_a_quorum() -> Patches:
     return [patch.object(timers, "_quorum_is_active", lambda state: True)]
 

@@ -59,7 +59,7 @@ LEGAL = Finding(Verdict.LEGAL)
 def table(operations: Iterable[Operation], limit: int = SHOWN_MAX) -> str:
     """Formats up to `limit` operations as a table."""
     shown = list(operations)[:limit]
-    rows = [("client", "call", "return", "request", "answer")]
+    rows = [("client", "call", "return", "request", "response")]
     rows += [
         (
             str(op.client),

@@ -92,7 +92,7 @@ LEGAL: dict[str, list[Operation]] = {
     "compaction of a future revision": [PUT, refused(30, 35, Compact(3), model.FUTURE), AGAIN],
     "unverifiable error": [PUT, refused(30, 35, Range(b"a"), "etcdserver: no leader")],
     "read without a response": [PUT, unknown(30, Range(b"a"))],
-    "unknown write without effect": [PUT, unknown(5, Put(b"a", b"9")), get(30, 40, Response(2, (A,), 1))],
+    "absent write": [PUT, unknown(5, Put(b"a", b"9")), get(30, 40, Response(2, (A,), 1))],
     "completed write without a return time": [
         ok(10, None, Put(b"a", b"1"), Response(2)), get(30, 40, Response(2, (A,), 1))
     ],
@@ -153,8 +153,8 @@ ILLEGAL: dict[str, list[Operation]] = {
     "compactions out of order": [
         PUT, AGAIN, COMPACT, ok(70, 80, Compact(2), Response(3))
     ],
-    "future revision error for an existing revision": [PUT, refused(30, 35, Range(b"a", revision=2), model.FUTURE)],
-    "future revision error for the first revision": [refused(1, 2, Range(b"a", revision=1), model.FUTURE)],
+    "existing revision as future": [PUT, refused(30, 35, Range(b"a", revision=2), model.FUTURE)],
+    "first revision as future": [refused(1, 2, Range(b"a", revision=1), model.FUTURE)],
     "a lease used before its grant": [LEASED, ok(5, 6, LeaseGrant(7, 5), Response(2))],
     "a lease never granted": [ok(3, 4, Put(b"a", b"1", 7), Response(2))],
     "lease used after revocation": [

@@ -109,14 +109,14 @@ def test_watch_violation_names_the_guarantee() -> None:
 
 
 EXAMPLE = """
-by revisions: illegal: by their revisions the second operation comes before the first, \
-but it was called after that one returned
-  client  call  return  request    answer
+by revisions: illegal: the second operation precedes the first by revision, \
+but was called after the first returned
+  client  call  return  request    response
   1       10    20      put a = 1  rev 2
   1       50    60      get a      rev 1
-by search: illegal: no order explains these answers: the longest one places 2 of 4 operations, \
-and the last one shown has no place after the others
-  client  call  return  request    answer
+by search: illegal: no linearization exists: the longest prefix has 2 of 4 operations, \
+and the last one shown cannot follow it
+  client  call  return  request    response
   1       10    20      put a = 1  rev 2
   2       30    40      get a      rev 2 a=1 (c2 m2 v1)
   1       50    60      get a      rev 1
@@ -136,7 +136,7 @@ def test_counterexample_is_a_short_table() -> None:
 def test_inconclusive_search_fails() -> None:
     judgement = judge(history(), [], LOG, states_max=1)
     assert judgement.undecided
-    with pytest.raises(AssertionError, match="given up"):
+    with pytest.raises(AssertionError, match="state limit"):
         judgement.demand()
 
 

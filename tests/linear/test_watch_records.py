@@ -230,9 +230,9 @@ def random_run(seed: int) -> Recorded:
     return recorded
 
 
-@pytest.mark.parametrize("spoil", [dropped_event, repeated_response, swapped_responses])
+@pytest.mark.parametrize("corrupt", [dropped_event, repeated_response, swapped_responses])
 def test_corrupted_record_of_a_random_run_is_detected(
-    spoil: Callable[[WatchRecord, Prng], None],
+    corrupt: Callable[[WatchRecord, Prng], None],
 ) -> None:
     spoilt = 0
     for seed in range(60):
@@ -241,6 +241,6 @@ def test_corrupted_record_of_a_random_run_is_detected(
         if sum(bool(response.events) for response in one.responses) < 3:
             continue
         spoilt += 1
-        spoil(one, prng)
+        corrupt(one, prng)
         assert list(faults([one], EventLog(recorded.witness))) != []
     assert spoilt > 25

@@ -116,7 +116,7 @@ def test_random_history_matches_etcd(pair: Pair, seed: int) -> None:
 
 def test_golden_trace_hashes_match_etcdctl() -> None:
     """The hashes in the trace are the ones that etcdctl prints for a real etcd."""
-    trace = GOLDEN / "mvcc" / "hash_is_that_of_etcd_for_the_same_history.txt"
+    trace = GOLDEN / "mvcc" / "hash_matches_etcd_for_the_same_history.txt"
     compared = 0
     with running_etcd() as server:
 

@@ -1,5 +1,6 @@
-"""Data directories of versions that were released, and what clients must read from them.
+"""Data directories written by released versions, and the data that clients must read from them.
 
-`format-N/` holds a member that was stopped and one that was killed, each as `*.tar.xz`, with what
-they answer in a text of the same name. `make.py` makes both; `contents.py` fills and reads.
+`format-N/` has the `*.tar.xz` archives of a stopped member and a killed member, each with its
+expected contents in a text file of the same name. `make.py` creates these files. `contents.py`
+populates a member and dumps its contents.
 """

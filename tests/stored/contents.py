@@ -1,6 +1,7 @@
-"""What stands in a stored data directory: written once by the old version, read by each later one.
+"""Populates a member with sample data and dumps its contents as text.
 
-Everything goes over gRPC, so that the same text can be had of any version.
+An old version writes the data once, and every later version must read it. Both steps use only
+gRPC, so they work with any version.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from tests.support.rpc import Rpc
 from tests.support.servers import Server
 
 LEASES = {0x101: 900_000_000, 0x102: 8_000_000_000, 0x103: 500_000_000}
-"""Ids and TTLs: decades, for time passes while members run."""
+"""TTLs by lease ID. They last decades, because leases age while a member runs."""
 TTL_S = 2_592_000
-"""Of instances: the longest there is."""
+"""The TTL of instances, which is the maximum allowed."""
 
 
 def fill(endpoint: str) -> None:
-    """Writes something of each kind that a member can hold, a removed member included."""
+    """Writes every kind of data that a member can store, including a removed member."""
     with Client(endpoint) as client:
         for key in ("a", "b c", "ünïcode", "empty"):
             client.put(f"plain/{key}", "" if key == "empty" else f"value of {key}\n")
@@ -55,8 +56,8 @@ def fill(endpoint: str) -> None:
 
 
 def _remove_a_member(client: Client) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as there:  # where the first one looks for it
-        url = f"http://127.0.0.1:{there.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # the learner's peer address
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         added = client.member_add([url], is_learner=True).member
         client.member_remove(added.id)
 
@@ -90,7 +91,7 @@ def _fill_registry(client: Client) -> None:
 
 
 def raise_alarm(endpoint: str) -> None:
-    """NOSPACE: writes are refused until somebody disarms it."""
+    """Raises the NOSPACE alarm, which blocks writes until it is disarmed."""
     with Rpc(endpoint) as rpc:
         member = rpc.status().header.member_id
         request = rpc_pb2.AlarmRequest(
@@ -100,7 +101,7 @@ def raise_alarm(endpoint: str) -> None:
 
 
 def start(server: Server) -> None:
-    """Starts a member that has an alarm: it serves, and says that it is not healthy."""
+    """Starts a member with an active alarm, which serves reads but reports itself unhealthy."""
     server.start(wait=False)
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline and server.running:
@@ -108,11 +109,11 @@ def start(server: Server) -> None:
             rpc.range("a linearizable read")
             return
         time.sleep(0.05)
-    raise RuntimeError(f"{server.name} does not serve:\n{server.log()[-4000:]}")
+    raise RuntimeError(f"{server.name} did not start serving:\n{server.log()[-4000:]}")
 
 
 def read(endpoint: str) -> str:
-    """All that clients can read, but for what must differ: ports, terms, time that is left."""
+    """Dumps all client-visible data, except values that vary: ports, terms and remaining TTLs."""
     with Rpc(endpoint) as rpc:
         return "\n".join([*_keys(rpc), *_leases(rpc), *_cluster(rpc), *_registry(rpc), ""])
 
@@ -127,9 +128,9 @@ def _keys(rpc: Rpc) -> Iterator[str]:
         content = b"".join(kv.SerializeToString(deterministic=True) for kv in kvs)
         yield f"  as of {past}: {len(kvs)} keys, {hashlib.sha256(content).hexdigest()[:16]}"
     for kv in now.kvs:
-        place = f"created {kv.create_revision}, changed {kv.mod_revision}, version {kv.version}"
+        revisions = f"created {kv.create_revision}, changed {kv.mod_revision}, version {kv.version}"
         lease = f", lease {kv.lease:x}" if kv.lease else ""
-        yield f"{_short(kv.key)} = {_short(kv.value)} ({place}{lease})"
+        yield f"{_short(kv.key)} = {_short(kv.value)} ({revisions}{lease})"
 
 
 def _short(data: bytes) -> str:
@@ -160,33 +161,33 @@ def _cluster(rpc: Rpc) -> Iterator[str]:
 
 
 def _registry(rpc: Rpc) -> Iterator[str]:
-    namespaces = _ask(rpc, "ListNamespaces").namespaces
+    namespaces = _call(rpc, "ListNamespaces").namespaces
     yield f"namespaces {', '.join(namespaces)}"
     for namespace in namespaces:
-        for service in _ask(rpc, "ListServices", namespace=namespace).services:
+        for service in _call(rpc, "ListServices", namespace=namespace).services:
             name = service.name
             yield f"service {name.namespace}/{name.service}"
-            everybody = registry_pb2.Selection(health=registry_pb2.Selection.ALL)
-            found = _ask(rpc, "GetInstances", service=name, selection=everybody)
+            selection = registry_pb2.Selection(health=registry_pb2.Selection.ALL)
+            found = _call(rpc, "GetInstances", service=name, selection=selection)
             yield from map(_json, found.instances)
-            yield f"settings {_json(_ask(rpc, 'GetSettings', service=name).settings)}"
+            yield f"settings {_json(_call(rpc, 'GetSettings', service=name).settings)}"
             whose = registry_pb2.InstanceName(namespace=name.namespace, service=name.service)
-            for event in _ask(rpc, "History", name=whose).events:
-                event.event.ClearField("time_ms")  # said twice, and not by the first versions
+            for event in _call(rpc, "History", name=whose).events:
+                event.event.ClearField("time_ms")  # redundant, and absent in early versions
                 yield f"past {_json(event)}"
 
 
-def _ask(rpc: Rpc, method: str, **fields: Any) -> Any:
+def _call(rpc: Rpc, method: str, **fields: Any) -> Any:
     stub = rpc.channel.unary_unary(
         f"/kvstore.registry.v1.Registry/{method}",
         request_serializer=lambda message: message.SerializeToString(),
         response_deserializer=getattr(registry_pb2, f"{method}Response").FromString,
     )
-    for patience in range(100):
+    for attempt in range(100):
         try:
             return stub(getattr(registry_pb2, f"{method}Request")(**fields), timeout=5)
         except grpc.RpcError as error:
-            if error.code() is not grpc.StatusCode.UNAVAILABLE or patience == 99:
+            if error.code() is not grpc.StatusCode.UNAVAILABLE or attempt == 99:
                 raise
     raise AssertionError
 

@@ -1,8 +1,8 @@
-"""Makes the directories of one format: `python -m tests.stored.make COMMIT tests/stored/format-N`.
+"""Creates a format's samples: `python -m tests.stored.make COMMIT tests/stored/format-N`.
 
-The server runs from the sources of that commit, taken out of the repository; it fills, is stopped,
-started, fed a little more and killed. A backup is taken before it is stopped. GNU tar packs the
-log's empty segments as holes.
+Runs the server from that commit's sources, populates it, takes a backup and stops it. It then
+restarts the server, writes more keys and kills it. GNU tar stores the empty parts of WAL segments
+as sparse files.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.servers import make_cluster
 
 
 def main(commit: str, target: Path) -> None:
-    """Fills `target`, which may be there already."""
+    """Writes the samples to `target`, which may already exist."""
     target.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)

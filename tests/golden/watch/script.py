@@ -1,22 +1,24 @@
-"""Runs one golden script of the watch hub: commands in, every decoded response out.
+"""Interpreter for the watch hub's golden scripts. It prints every response in decoded form.
 
-A script is lines: `# a comment`, a command, and under it, indented, what it printed. Commands:
+A script consists of `#` comments and commands, each followed by its indented output:
 
-    put k=v …              one revision, committed and published
-    txn put k=v del k …    several changes in one revision, committed and published
-    del k …                likewise
-    commit <one of these>  committed, not published
-    publish                publishes what was committed before
-    repeat n <command>     `#` in it becomes 1 … n
-    compact rev            | restored: what was committed came with a snapshot
+    put k=v …              commit and publish one revision
+    txn put k=v del k …    commit and publish several changes as one revision
+    del k …                commit and publish a deletion
+    commit <one of these>  commit without publishing
+    publish                publish the earlier commits
+    repeat n <command>     run the command with `#` replaced by 1 … n
+    compact rev
+    restored               treat the unpublished commits as restored from a snapshot
     open s | close s
     create s key [end] [from=rev] [id=n] [prev] [notify] [fragment] [noput] [nodelete]
     cancel s id | progress s | tick
-    pump [slices]          without a number until nothing is waiting
+    pump [slices]          run replay slices, by default until no work is left
     take s [messages]
     state
-    response_bytes n       first line only: where responses are cut and split (else 1 MiB)
-Keys and ends: `-` is empty, `\\0` the zero byte; `p*` stands for all keys that begin with p.
+    response_bytes n       set the response size limit (default 1 MiB); first line only
+
+In keys and range ends, `-` is empty, `\\0` is the zero byte, and `p*` is the prefix p.
 """
 
 from __future__ import annotations
