@@ -53,7 +53,9 @@ def test_old_command_name_is_a_hidden_alias(group: str, old: str, new: str) -> N
 )
 def test_old_flag_is_a_hidden_alias(path: str, old: str, new: str, rest: str) -> None:
     def parse(line: str) -> dict[str, object]:
-        return find(path).make_context(path, line.split()).params
+        # click caches the help option, so the command needs the root's `help_option_names`.
+        root = click.Context(cli, **cli.context_settings)
+        return find(path).make_context(path, line.split(), parent=root).params
 
     assert parse(old + rest) == parse(new + rest)
     assert new in help_of(path)
