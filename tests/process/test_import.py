@@ -192,7 +192,8 @@ def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) ->
                 consul.away = True
                 await consul.find("pay-2", "critical")
                 remark = (await process.stderr.readline()).decode()
-                assert "status 500: No cluster leader; keeping all imported instances" in remark
+                assert "returned status 500" in remark
+                assert "No cluster leader; keeping all imported instances" in remark
                 process.send_signal(signal.SIGINT)
                 _, err = await process.communicate()
                 assert process.returncode == 0
