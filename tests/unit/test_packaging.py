@@ -1,4 +1,5 @@
-"""How an installation is built: with what, compiled or why not, and described by which text."""
+"""Tests for the build: pinned dependencies, the pure Python fallback and the package
+description."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ def load(path: str) -> ModuleType:
 
 @pytest.fixture
 def backend(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
-    """On a machine that can compile: whatever this one has."""
+    """Returns the build backend, patched so that the host appears able to compile."""
     module = load("scripts/build_backend.py")
     (tmp_path / "Python.h").touch()
     monkeypatch.setenv("KVSTORE_COMPILE", "1")
@@ -42,7 +43,7 @@ def backend(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     return module
 
 
-def test_the_compilers_versions_are_exact(backend: ModuleType) -> None:
+def test_build_dependencies_are_pinned(backend: ModuleType) -> None:
     assert backend.why_plain() == ""
     pins = backend.get_requires_for_build_wheel()
     assert all(re.fullmatch(r"[\w-]+==[\d.]+", pin) for pin in pins)
@@ -52,13 +53,13 @@ def test_the_compilers_versions_are_exact(backend: ModuleType) -> None:
     assert f"{setuptools} " in (ROOT / "requirements-dev.lock").read_text()
 
 
-def test_all_that_is_installed_has_a_hash() -> None:
+def test_all_locked_requirements_have_hashes() -> None:
     for lock in ROOT.glob("requirements-*.lock"):
         for entry in re.split(r"\n(?=\S)", lock.read_text().strip()):
             assert entry.startswith(("#", "-r ")) or "--hash=sha256:" in entry, entry
 
 
-def test_a_plain_build_says_why(
+def test_pure_python_build_reports_the_reason(
     backend: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "Python.h").unlink()
@@ -78,8 +79,8 @@ def test_a_plain_build_says_why(
 
 
 @pytest.mark.slow
-def test_what_does_not_compile_is_installed_as_it_is(tmp_path: Path) -> None:
-    """The real backend, with a C compiler that refuses everything."""
+def test_compiler_failure_falls_back_to_pure_python(tmp_path: Path) -> None:
+    """Runs the real backend with a C compiler that always fails."""
     source = tmp_path / "source"
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True)
     if listed.returncode != 0:
@@ -94,7 +95,7 @@ def test_what_does_not_compile_is_installed_as_it_is(tmp_path: Path) -> None:
         env={**os.environ, "PYTHONPATH": "scripts", "KVSTORE_COMPILE": "1", "CC": "false"},
         check=True,
     )
-    assert list(source.glob("build/c/*.c")), "it failed before there was anything to refuse"
+    assert list(source.glob("build/c/*.c")), "the build failed before it reached the C compiler"
     (wheel,) = tmp_path.glob("*.whl")
     assert wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as packed:
@@ -106,7 +107,7 @@ def test_what_does_not_compile_is_installed_as_it_is(tmp_path: Path) -> None:
         assert not [name for name in packed.namelist() if name.endswith((".c", ".so", ".h"))]
 
 
-def test_the_long_description_links_to_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_description_has_no_relative_links(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     text = load("setup.py").long_description()
     readme = (ROOT / "README.md").read_text()

@@ -1,4 +1,5 @@
-"""A preloaded command is for its test what a new process is; `fresh` gives a new one."""
+"""Tests that a preloaded command behaves like a new process, and that `fresh` disables
+preloading."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ COMMAND = [sys.executable, "-m", "kvstore.cli.main"]
 
 @pytest.fixture(scope="module")
 def running() -> Iterator[subprocess.Popen[bytes]]:
-    """Goes on until it is ended: nobody listens at port 1."""
+    """Yields a process that runs until it is killed, because nothing listens on port 1."""
     process = subprocess.Popen([*COMMAND, "--endpoints=127.0.0.1:1", "watch", "key"])
     yield process
     process.kill()
@@ -29,18 +30,18 @@ def running() -> Iterator[subprocess.Popen[bytes]]:
 
 def program(process: subprocess.Popen[bytes]) -> bytes:
     words = Path(f"/proc/{process.pid}/cmdline")
-    until(words.read_bytes, "a new program's words are there a moment later")
+    until(words.read_bytes, "the command line of the new process")
     return words.read_bytes()
 
 
 @pytest.mark.fresh
-def test_a_fixture_of_a_fresh_test_starts_a_new_interpreter(
+def test_fresh_marker_applies_to_fixtures(
     running: subprocess.Popen[bytes],
 ) -> None:
     assert b"kvstore.cli.main" in program(running)
 
 
-def test_who_is_killed_while_asking_ends_nothing_for_others() -> None:
+def test_preloader_survives_an_incomplete_request() -> None:
     subprocess.run([*COMMAND, "version"], check=True, capture_output=True)
     assert preloaded._preloader is not None
     for said in (b"", b"{"):
@@ -51,7 +52,7 @@ def test_who_is_killed_while_asking_ends_nothing_for_others() -> None:
     subprocess.run([*COMMAND, "version"], check=True, capture_output=True)
 
 
-def test_others_get_a_child_that_ends_by_signals() -> None:
+def test_preloaded_child_is_terminated_by_signals() -> None:
     process = subprocess.Popen([*COMMAND, "--endpoints=127.0.0.1:1", "watch", "key"])
     assert b"tests.support.preloader" in program(process)
     process.terminate()
@@ -72,7 +73,9 @@ def said(*words: str, directory: Path, **variables: str) -> tuple[int, str]:
     return done.returncode, done.stderr
 
 
-def test_directory_variables_streams_and_exit_code_are_the_callers(tmp_path: Path) -> None:
+def test_preloaded_command_uses_the_callers_directory_environment_and_streams(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "here").write_bytes(b"no backup")
     _, about_here = said("snapshot", "status", "here", directory=tmp_path)
     assert "file not found" not in about_here

@@ -1,4 +1,4 @@
-"""What operators install: its settings can be used, and the manual says what is tried."""
+"""Tests for release artifacts: the packaged configuration and the installation guide."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ DEBIAN = ROOT / "packaging" / "debian"
 
 
 def section(page: str, heading: str) -> str:
-    """The commands that a page shows under a heading."""
+    """Returns the shell commands under a heading of a documentation page."""
     text = (ROOT / "docs" / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return "\n".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
 
 
-def test_the_configuration_file_and_its_example_are_accepted(tmp_path: Path) -> None:
+def test_packaged_config_and_its_example_are_valid(tmp_path: Path) -> None:
     text = (DEBIAN / "kvstore.yaml").read_text()
     path = tmp_path / "kvstore.yaml"
     path.write_text(text)
@@ -35,7 +35,7 @@ def test_the_configuration_file_and_its_example_are_accepted(tmp_path: Path) -> 
     assert len(member.node.initial_cluster) == 3
 
 
-def test_systemd_starts_the_file_and_leaves_what_a_person_must_look_at() -> None:
+def test_systemd_unit_uses_the_config_and_does_not_restart_on_permanent_errors() -> None:
     unit = (DEBIAN / "kvstore.service").read_text()
     assert "ExecStart=/usr/bin/kvstore serve --config-file=/etc/kvstore/kvstore.yaml\n" in unit
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.M)
@@ -43,16 +43,16 @@ def test_systemd_starts_the_file_and_leaves_what_a_person_must_look_at() -> None
     assert {int(code) for code in codes.split()} == looked_at
 
 
-def test_the_manuals_commands_are_those_that_a_release_tries() -> None:
+def test_documented_install_commands_are_tested_by_the_release() -> None:
     shown = section("how-to/install.md", "Debian and Ubuntu").splitlines()
-    # A container has no systemd, and nobody who edits.
+    # The test container has no systemd and no interactive editor.
     typed = [line for line in shown if not line.startswith(("systemctl ", "editor "))]
     tried = (ROOT / "scripts" / "try-deb").read_text()
     assert len(typed) >= 2
     assert [line for line in typed if line not in tried] == []
 
 
-def test_the_pythons_that_are_named_are_those_that_are_tested() -> None:
+def test_declared_python_versions_match_the_tested_ones() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     named = [each.rpartition(" ")[2] for each in project["classifiers"] if ":: 3." in each]
     finder = (ROOT / "scripts" / "pythons").read_text()
@@ -64,8 +64,8 @@ def test_the_pythons_that_are_named_are_those_that_are_tested() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(5400)
-def test_a_release_is_made_from_a_fresh_clone(tmp_path: Path) -> None:
-    """By the manual's one command; it tries each part itself."""
+def test_release_builds_from_a_fresh_clone(tmp_path: Path) -> None:
+    """Runs `make release`, which tests each artifact itself."""
     subprocess.run(["git", "clone", "-q", str(ROOT), tmp_path / "clone"], check=True)
     subprocess.run(["make", "release"], cwd=tmp_path / "clone", check=True)
     result = tmp_path / "clone" / "dist" / "release"

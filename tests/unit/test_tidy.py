@@ -1,4 +1,4 @@
-"""The house rules as a test: import layers, module openings, public names, leftovers."""
+"""Enforces code conventions: import layers, module docstrings, `__all__` and size limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# What a package may import of ours, besides its own modules and GROUND.
+# The project packages that each package may import, in addition to itself and `GROUND`.
 GROUND = ("kvstore.errors", "kvstore.pb", "kvstore.base")
 STORE = {
     f"kvstore.store.{name}" for name in ("storage", "machine", "backup", "watch", "node", "peers")
@@ -45,11 +45,12 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.server": {*BELOW_DOORS, *STORE, "kvstore.doors"},
     "kvstore.cli": BELOW_DOORS - {"kvstore.store.node"}
     | {"kvstore.doors", "kvstore.client", "kvstore.agent", "kvstore.server"}
-    # It checks the files of members that are stopped.
+    # The CLI inspects the data files of stopped members.
     | {"kvstore.store.storage"},
 }
 DOORS = {"kvstore.doors.grpc", "kvstore.doors.http", "kvstore.doors.datacenters"}
-"""What the doors share; beyond that they do not know each other."""
+"""The packages that all front ends may import. The other front ends are independent of each
+other."""
 for door in ("consul", "dns", "eureka", "json", "web", "xds"):
     PACKAGES[f"kvstore.doors.{door}"] = BELOW_DOORS | DOORS
 PACKAGES["kvstore.doors.quotas"] = BELOW_DOORS | DOORS | {"kvstore.store.machine"}
@@ -87,7 +88,8 @@ def is_module(name: str) -> bool:
 
 @pytest.fixture(scope="module", autouse=True)
 def trees_are_kept():
-    """For the tests here alone; garbage collection would look at all of them again and again."""
+    """Caches syntax trees for this module, with garbage collection off because scanning them is
+    slow."""
     gc.disable()
     yield
     tree_of.cache_clear()
@@ -105,7 +107,7 @@ def imports_of(path: Path) -> Iterator[tuple[int, str]]:
             for alias in node.names:
                 yield node.lineno, alias.name
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}:{node.lineno}: imports are absolute here"
+            assert node.level == 0, f"{path}:{node.lineno}: relative imports are not allowed"
             assert node.module is not None
             for alias in node.names:
                 candidate = f"{node.module}.{alias.name}"
@@ -125,7 +127,7 @@ def allowed(importer: str, imported: str) -> bool:
     return any(other == name or other.startswith(name + ".") for name in PACKAGES[own])
 
 
-def test_imports_point_down_only() -> None:
+def test_imports_respect_the_layers() -> None:
     wrong = []
     for path in sources("raft", "kvstore"):
         importer = module_name(path)
@@ -141,8 +143,8 @@ SERVERS = {
 }  # fmt: skip
 
 
-def test_every_port_is_opened_at_one_place() -> None:
-    """Where files are kept back for the log (see kvstore/base/entrances.py)."""
+def test_listeners_are_opened_in_one_module() -> None:
+    """That module reserves file descriptors for the WAL."""
     used = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {node.attr}"
         for path in sources("kvstore")
@@ -156,8 +158,8 @@ def test_every_port_is_opened_at_one_place() -> None:
 BODIES = {"content", "read", "text", "json", "post", "multipart"}
 
 
-def test_bodies_are_read_at_one_place() -> None:
-    """Where they have bounds, and are unpacked in slices (see kvstore/doors/http/bodies.py)."""
+def test_request_bodies_are_read_in_one_module() -> None:
+    """That module, `bodies`, enforces size limits and decompresses in time slices."""
     read = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
         for path in sources("kvstore/doors")
@@ -170,7 +172,7 @@ def test_bodies_are_read_at_one_place() -> None:
     assert not read, "\n".join(read)
 
 
-def test_no_packages_import_each_other() -> None:
+def test_no_import_cycles_between_packages() -> None:
     def top(name: str) -> str:
         return ".".join(name.split(".")[:2])
 
@@ -191,7 +193,7 @@ def test_no_import_cycles_between_modules() -> None:
     TopologicalSorter(graph).prepare()  # raises CycleError, which lists the modules
 
 
-def test_the_walk_would_notice() -> None:
+def test_layer_check_rejects_forbidden_imports() -> None:
     assert not allowed("raft.core", "kvstore.errors")
     assert not allowed("kvstore.store.storage.wal", "kvstore.store.machine.machine")
     assert not allowed("kvstore.doors.grpc.services.kv", "kvstore.store.machine.machine")
@@ -200,23 +202,23 @@ def test_the_walk_would_notice() -> None:
     assert allowed("kvstore.store.node.node", "raft.node")
 
 
-def test_modules_open_with_their_job() -> None:
+def test_modules_have_a_docstring_and_limited_length() -> None:
     for path in sources("raft", "kvstore"):
         assert ast.get_docstring(tree_of(path)), f"{path.relative_to(ROOT)} has no docstring"
         lines = path.read_text().count("\n")
-        assert lines <= LINES_MAX, f"{path.relative_to(ROOT)} has {lines} lines: is it one idea?"
+        assert lines <= LINES_MAX, f"{path.relative_to(ROOT)} has {lines} lines; split it"
 
 
-def test_public_names_are_true() -> None:
+def test_all_lists_exactly_the_public_names() -> None:
     for path in sources("raft", "kvstore"):
         check_public_names(path, tree_of(path))
 
 
 def check_public_names(path: Path, tree: ast.Module) -> None:
-    """Every name in `__all__` exists; every public class and function of a module is in it.
+    """Checks that `__all__` lists only existing names, and all public classes and functions.
 
-    Not so what is put into a group of commands (`@endpoint.command()`): that is found by the
-    group, under the name that is typed, and nobody imports it.
+    Subcommands (`@endpoint.command()`) are exempt, because their group finds them by name and they
+    are never imported.
     """
     exported: set[str] | None = None
     defined: set[str] = set()
@@ -255,7 +257,7 @@ def check_public_names(path: Path, tree: ast.Module) -> None:
     assert not missing, f"{path.relative_to(ROOT)}: public but not in __all__: {sorted(missing)}"
 
 
-def test_functions_fit_on_a_screen() -> None:
+def test_functions_have_limited_length() -> None:
     long = [
         f"{path.relative_to(ROOT)}: {node.name} ({node.end_lineno - node.lineno + 1} lines)"
         for path in sources("raft", "kvstore")
@@ -298,7 +300,7 @@ CALENDAR_ONLY = ROOT / "kvstore/model/times.py"
 """May import `datetime` for date arithmetic. test_clocks.py checks that it reads no clock."""
 
 
-def test_pure_packages_own_no_clock_no_chance_no_loop() -> None:
+def test_pure_packages_import_no_clock_randomness_or_io() -> None:
     named = [ROOT / place / f"{name}.py" for place, names in PURE_MODULES.items() for name in names]
     wrong = [
         f"{path.relative_to(ROOT)}:{line}: imports {name}"
