@@ -16,9 +16,9 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.machine import Machine
 from kvstore.store.machine.jobs import run
 from tests.linear.history import KV
-from tests.sim.books.canon import kv_of
 from tests.sim.clients import Clients, Script, Sleep, Wait, run_script
 from tests.sim.frontdoor import ServerStream
+from tests.sim.tracking.canon import kv_of
 from tests.sim.world import MS
 from tests.support.memory_store import MemoryStore
 

@@ -17,7 +17,6 @@ from kvstore.store.machine import Machine
 from kvstore.store.node.data import restore
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.storage.errors import CopyStopped, StorageError
-from tests.sim.books.canon import canon_of
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.faults import Faults
@@ -26,6 +25,7 @@ from tests.sim.judging import EndedCluster
 from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registers import Registers
+from tests.sim.tracking.canon import canon_of
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Disasters",)
@@ -56,8 +56,12 @@ class Disasters:
         at_ns = cluster.params.safety_ns // 4
         self._world.at(at_ns, self._save)
         at_ns += self._chance.between(500, 10_000) * MS
-        act: Callable[[], None] = getattr(self, "_" + cluster.params.disaster.replace(" ", "_"))
-        self._world.at(at_ns, act)
+        scenarios: dict[str, Callable[[], None]] = {
+            "restore": self._restore,
+            "force": self._force,
+            "force by mistake": self._force_healthy_cluster,
+        }
+        self._world.at(at_ns, scenarios[cluster.params.disaster])
 
     def _serving(self) -> list[Process]:
         return [process for process in self._cluster.live() if process.serving]
@@ -75,7 +79,7 @@ class Disasters:
 
     async def _copy(self, process: Process) -> None:
         running = process.running
-        assert running is not None, "it serves"
+        assert running is not None, "a serving member must be running"
         try:
             await running.snapshots.make()
         except (StorageError, CopyStopped):
@@ -152,11 +156,11 @@ class Disasters:
         for name in lost:
             cluster.processes[name].lose_disk()
 
-    def _force_by_mistake(self) -> None:
+    def _force_healthy_cluster(self) -> None:
         """Passes --force-new-cluster to a member of a healthy cluster."""
         leader, serving = self._cluster.leader(), self._serving()
         if leader is None or len(serving) < len(self._cluster.members()):
-            self._world.after(100 * MS, self._force_by_mistake)
+            self._world.after(100 * MS, self._force_healthy_cluster)
             return
         victim = self._chance.pick(serving)
         victim.config = replace(victim.config, force_new_cluster=True)

@@ -9,8 +9,6 @@ from typing import Final
 
 from raft.types import ConfChange, ConfChangeKind, Entry, EntryKind
 from tests.linear.history import Outcome, Put, Range
-from tests.sim.books.inside import unapplied_entries
-from tests.sim.books.instances import instances_of
 from tests.sim.clients import Clients, Script, Sleep, run_script
 from tests.sim.cluster import Cluster
 from tests.sim.faults import Faults
@@ -19,6 +17,8 @@ from tests.sim.observer import Violated
 from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registrants import Registrants
+from tests.sim.tracking.inside import unapplied_entries
+from tests.sim.tracking.instances import instances_of
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Endgame",)

@@ -36,6 +36,8 @@ _MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 _MEMBERS_MAX: Final = 8
 _SUPERVISED_NS: Final = 20 * MS
 _ROT_TRIES: Final = 30
+_METHOD_NAMES: Final = {"all at once": "crash_all", "old words": "stale_replies"}
+"""Fault kinds whose method has another name. Kinds seed random streams, so they never change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +110,7 @@ class Faults:
         if self.over or self.paused:
             return
         chance = self._world.prng.fork(f"fault {decision.number} {decision.kind}")
-        name = decision.kind.replace(" ", "_")
+        name = _METHOD_NAMES.get(decision.kind) or decision.kind.replace(" ", "_")
         act = getattr(self, "_" + name, None) or getattr(self._hardware, name)
         if act(chance) is not False:
             self._world.fire(decision.kind)
@@ -252,7 +254,7 @@ class Faults:
         self.stay_down(victim, chance.between(10, 40) * SECOND)
         return True
 
-    def _all_at_once(self, chance: Prng) -> bool:
+    def _crash_all(self, chance: Prng) -> bool:
         policy = chance.pick(_POLICIES)
         power = chance.chance(1, 2)
         for process in self.cluster.live():
@@ -504,7 +506,7 @@ class Faults:
     def _membership(self, chance: Prng) -> bool:
         return self.operator.churn()
 
-    def _old_words(self, chance: Prng) -> bool:
+    def _stale_replies(self, chance: Prng) -> bool:
         """Delays a follower's messages until its leader has lost and regained leadership, and
         temporarily blocks the leader's messages to that follower."""
         leader = self.cluster.leader()
@@ -556,7 +558,7 @@ class Faults:
 
         def fail() -> None:
             self._world.fire("power lost after a removal")
-            self._world.after(chance.between(0, 500) * MS, self._all_at_once, chance)
+            self._world.after(chance.between(0, 500) * MS, self._crash_all, chance)
 
         self.operator.after_removal = fail
         return self.operator.churn("fewer")

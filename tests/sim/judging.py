@@ -21,9 +21,9 @@ from tests.linear.history import (
     WatchRecord,
 )
 from tests.linear.revision_check import writes
-from tests.sim.books.canon import Canon, canon_of
 from tests.sim.chronicle import Chronicle
 from tests.sim.observer import Violated
+from tests.sim.tracking.canon import Canon, canon_of
 from tests.sim.world import MS, World
 
 __all__ = ("EndedCluster", "judge")

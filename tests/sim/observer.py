@@ -98,10 +98,10 @@ class Invariant:
     def lease_event(self, kind: str, lease_id: int, ttl_s: float, p: Process) -> None:
         """T: a client learned that a lease was "granted", "renewed" or "revoked"."""
 
-    def registry_asked(self, call: Call) -> None:
+    def registry_invoked(self, call: Call) -> None:
         """T: a client sent a registry write or heartbeat."""
 
-    def registry_told(self, call: Call) -> None:
+    def registry_completed(self, call: Call) -> None:
         """T: a registry write or heartbeat completed or timed out."""
 
     def registry_read(self, p: Process, reading: Reading) -> None:
@@ -110,7 +110,7 @@ class Invariant:
     def registry_watched(self, watch: Watch, answer: WatchAnswer) -> None:
         """T: a client received a registry watch response."""
 
-    def registry_past(self, past: Past) -> None:
+    def registry_history(self, past: Past) -> None:
         """T: the registry served a history request."""
 
     def used(self, use: Use) -> None:

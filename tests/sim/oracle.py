@@ -26,9 +26,9 @@ from tests.linear.history import (
     Txn,
     covers,
 )
-from tests.sim.books.canon import canon_of
-from tests.sim.books.writing import values_written
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.writing import values_written
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

@@ -36,13 +36,13 @@ from kvstore.store.storage.errors import DiskFailed, StorageError
 from kvstore.store.storage.wal import Wal
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
-from tests.sim.books.inside import durable_log, fingerprint
 from tests.sim.clock import Clock
 from tests.sim.disk import CrashPolicy, DiskSession, Hang, ProcessDied, VirtualDisk
 from tests.sim.host import SimHost
 from tests.sim.loop import SimLoop
 from tests.sim.observer import Violated
 from tests.sim.prng import Prng
+from tests.sim.tracking.inside import durable_log, fingerprint
 from tests.sim.world import SECOND, World
 
 if TYPE_CHECKING:

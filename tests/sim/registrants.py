@@ -76,7 +76,7 @@ class Registrants:
         call = Call(kind, name, world.now_ns)
         self.outstanding += 1
         world.log(f"registry {kind} {name} at {process.name}")
-        world.show("registry_asked", call)
+        world.show("registry_invoked", call)
         answer: Answer = yield Ask(
             process,
             REGISTRY + method,
@@ -91,7 +91,7 @@ class Registrants:
             call.outcome = Outcome.REFUSED
         world.log(f"registry {kind} {name} {call.outcome.value} {call.ttl_s} {answer.text}")
         self.outstanding -= 1
-        world.show("registry_told", call)
+        world.show("registry_completed", call)
         return call, answer
 
     # ---- instances
@@ -180,13 +180,13 @@ class Registrants:
             world = self._world
             call = Call("beat", name, world.now_ns)
             self.outstanding += 1
-            world.show("registry_asked", call)
+            world.show("registry_invoked", call)
             ttl_s = yield Wait(lambda resume: self._clients.renew(process, lease, resume))
             call.told_ns = world.now_ns
             call.outcome = Outcome.UNKNOWN if ttl_s is None else Outcome.OK
             call.ttl_s = ttl_s or 0
             self.outstanding -= 1
-            world.show("registry_told", call)
+            world.show("registry_completed", call)
             return None if ttl_s is None else int(ttl_s)
         request = pb.HeartbeatRequest()
         if how == "lease":

@@ -124,14 +124,14 @@ class ServiceWatcher:
         if serial != self._serial or self._stream is None or self._clients.stopped:
             return
         chance = self._chance
-        what = chance.weighted([(3, "stall"), (4, "leave"), (1, "anew"), (3, "")])
+        what = chance.weighted([(3, "stall"), (4, "leave"), (1, "restart"), (3, "")])
         if what == "stall":
             self._stream.stalled = True
             self._world.fire("registry watch stalled")
             self._world.after(chance.between(10, 4_000) * MS, self._read_on, serial)
-        elif what in ("leave", "anew"):
+        elif what in ("leave", "restart"):
             self._stream.close()
-            if what == "anew":
+            if what == "restart":
                 self._after = 0
             self._again(serial)
             return
@@ -267,7 +267,7 @@ class Asker:
             len(told.events) < _HISTORY_EVENTS,
         )
         self._world.log(f"past {past.service} {first} {len(past.events)}")
-        self._world.show("registry_past", past)
+        self._world.show("registry_history", past)
 
     # ---- DNS -------------------------------------------------------------------------------
 

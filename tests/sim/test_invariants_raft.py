@@ -47,7 +47,7 @@ from tests.sim.invariants.i13_indexes_in_order import IndexesInOrder
 from tests.sim.invariants.i14_never_back import NeverBack
 from tests.sim.invariants.i15_snapshots_fit import SnapshotsFit
 from tests.sim.invariants.i16_queues_are_bounded import QueuesAreBounded
-from tests.sim.invariants.i49_removed_means_gone import RemovedMeansGone
+from tests.sim.invariants.i49_former_members_excluded import FormerMembersExcluded
 from tests.sim.invariants.i56_leaders_can_write import LeadersCanWrite
 from tests.sim.observer import Invariant
 from tests.sim.stubs import StubProcess, StubWorld, entry, objection
@@ -556,7 +556,7 @@ def test_i16_queues_are_bounded(world: StubWorld) -> None:
 
 def test_i49_removed_member_is_excluded(world: StubWorld) -> None:
     one, three = StubProcess(world), StubProcess(world, 3)
-    invariant = make(RemovedMeansGone, world)
+    invariant = make(FormerMembersExcluded, world)
     invariant.started(one)
     invariant.sent(one, VoteReply(1, 3, 2, True))
     one.raft.follow(2, 3)

@@ -10,7 +10,6 @@ import pytest
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from kvstore.store.machine.command import BatchAction, BatchItem, CommandKind, batch_payload
 from tests.linear.history import Outcome
-from tests.sim.books.instances import instances_of
 from tests.sim.invariants.i30_all_or_nothing import AllOrNothing
 from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
 from tests.sim.invariants.i42_instances_live_out_their_time import InstancesLiveOutTheirTime
@@ -24,6 +23,7 @@ from tests.sim.params import Params
 from tests.sim.prng import Prng
 from tests.sim.registry_history import Call, Past, Reading, Shown, ToldEvent, Watch, WatchAnswer
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, objection
+from tests.sim.tracking.instances import instances_of
 
 S = 1_000_000_000
 SERVICE = "default/pay"
@@ -73,8 +73,8 @@ class Bench:
 
     def heard(self, kind: str, asked: int, told: int, ttl_s: int = 2) -> None:
         call = Call(kind, ONE, asked, told, Outcome.OK, ttl_s=ttl_s)
-        self.invariant.registry_asked(call)
-        self.invariant.registry_told(call)
+        self.invariant.registry_invoked(call)
+        self.invariant.registry_completed(call)
 
     def at(self, seconds: float) -> None:
         self.world.now_ns = int(seconds * S)
@@ -289,7 +289,7 @@ def test_i43_linearizable_read_is_not_stale() -> None:
     bench = Bench(RegistryWatchesAreTrue)
     bench.at(1)
     call = Call("register", ONE, 0, S, Outcome.OK, revision=9)
-    bench.invariant.registry_told(call)
+    bench.invariant.registry_completed(call)
     bench.at(3)
     _reading(bench, 8, invoked_ns=2 * S)
     with objection("I43"):
@@ -373,10 +373,10 @@ def test_i51_instances_with_client_leases_are_not_managed() -> None:
 def test_i52_only_registration_recreates_an_instance() -> None:
     bench = Bench(DeregisteredStaysAway)
     call = Call("register", ONE, 0)
-    bench.invariant.registry_asked(call)
+    bench.invariant.registry_invoked(call)
     bench.register()
     call.outcome = Outcome.OK
-    bench.invariant.registry_told(call)
+    bench.invariant.registry_completed(call)
     bench.change("updated")
     bench.remove("deregistered")
     with objection("I52"):
@@ -386,14 +386,14 @@ def test_i52_only_registration_recreates_an_instance() -> None:
 def test_i52_indeterminate_registration_may_take_effect() -> None:
     bench = Bench(DeregisteredStaysAway)
     call = Call("register", ONE, 0)
-    bench.invariant.registry_asked(call)
-    bench.invariant.registry_told(call)
+    bench.invariant.registry_invoked(call)
+    bench.invariant.registry_completed(call)
     bench.register()
     bench.remove("expired")
     with objection("I52"):
         refused = Call("register", TWO, 0, outcome=Outcome.REFUSED)
-        bench.invariant.registry_asked(refused)
-        bench.invariant.registry_told(refused)
+        bench.invariant.registry_invoked(refused)
+        bench.invariant.registry_completed(refused)
         bench.register(TWO, 8)
 
 
@@ -402,7 +402,7 @@ def test_i52_indeterminate_registration_may_take_effect() -> None:
 
 def _past(bench: Bench, *events: ToldEvent, **fields: Any) -> None:
     told = {"first": 1, "revision": bench.revision, "oldest": 1, "whole": True}
-    bench.invariant.registry_past(Past(SERVICE, events=events, **{**told, **fields}))
+    bench.invariant.registry_history(Past(SERVICE, events=events, **{**told, **fields}))
 
 
 def test_i53_history_matches_watched_events() -> None:

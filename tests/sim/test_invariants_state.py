@@ -27,8 +27,6 @@ from kvstore.store.storage.errors import DiskFailed
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.messages import Append, AppendReply, Heartbeat, RequestVote, VoteReply
 from raft.types import HardState
-from tests.sim.books.canon import canon_of
-from tests.sim.books.durable import DurableLog, durable_logs, image_of
 from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.invariants.i17_promises_are_durable import PromisesAreDurable
 from tests.sim.invariants.i21_one_revision_per_write import OneRevisionPerWrite
@@ -48,6 +46,8 @@ from tests.sim.invariants.i54_gone_leases_are_not_renewed import GoneLeasesAreNo
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, objection
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 from tests.unit.store.storage.wal_kit import DIRECTORY
 
 S = 1_000_000_000

@@ -14,13 +14,13 @@ from kvstore.store.machine.auth.asker import MEMBER, Asker, Proof
 from kvstore.store.machine.auth.changes import Change, change_payload
 from kvstore.store.machine.command import CommandKind, encode_as
 from tests.sim.badges import Badge, Need, Use
-from tests.sim.books.canon import canon_of
 from tests.sim.invariants.i30_all_or_nothing import AllOrNothing
 from tests.sim.invariants.i46_rights_decide import RightsDecide
 from tests.sim.invariants.i47_same_users_on_all import SameUsersOnAll
 from tests.sim.invariants.i55_taken_rights_are_gone import TakenRightsAreGone
 from tests.sim.observer import Invariant
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, objection
+from tests.sim.tracking.canon import canon_of
 
 S = 1_000_000_000
 KEY, OTHER = b"u1", b"u2"

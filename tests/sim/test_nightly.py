@@ -161,5 +161,5 @@ def test_report_shows_the_progress_of_each_stage(
             )
     states = dict(report.stages(tmp_path))
     assert states["fuzz"].startswith("cut short behind 1 of 2; last full run 2026-12-01 on 1234")
-    assert states["logs"] == "FAILED: t1; never came to its end"
-    assert states["crashes"] == "left out; never came to its end"
+    assert states["logs"] == "FAILED: t1; never completed"
+    assert states["crashes"] == "left out; never completed"

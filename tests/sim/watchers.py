@@ -129,7 +129,9 @@ class Watcher:
         if serial != self._serial or self._stream is None or self._clients.stopped:
             return
         chance = self._chance
-        what = chance.weighted([(3, "stall"), (4, "progress"), (2, "leave"), (1, "anew"), (3, "")])
+        what = chance.weighted(
+            [(3, "stall"), (4, "progress"), (2, "leave"), (1, "restart"), (3, "")]
+        )
         if what == "stall":
             self._stream.stalled = True
             self._world.fire("watch stalled")
@@ -137,9 +139,9 @@ class Watcher:
         elif what == "progress":
             progress = rpc_pb2.WatchProgressRequest()
             self._send(rpc_pb2.WatchRequest(progress_request=progress))
-        elif what in ("leave", "anew"):
+        elif what in ("leave", "restart"):
             self._stream.close()
-            if what == "anew":
+            if what == "restart":
                 self._resume_at = 0
             self._again(serial)
             return

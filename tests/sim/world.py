@@ -46,11 +46,11 @@ _HOOKS: Final = (
     "completed",
     "watched",
     "lease_event",
-    "registry_asked",
-    "registry_told",
+    "registry_invoked",
+    "registry_completed",
     "registry_read",
     "registry_watched",
-    "registry_past",
+    "registry_history",
     "used",
     "backup_saved",
     "phase_ended",
@@ -71,7 +71,7 @@ class World:
         self.decided: tuple[Mapping[int, Member], int] = ({}, 0)
         """The membership on the process with the highest applied index, and that index."""
         self.books: dict[Any, Any] = {}
-        """The invariants' shared state; see `tests.sim.books.shelf`."""
+        """The invariants' shared state; see `tests.sim.tracking.shelf`."""
         self.outdated: list[Process] = []
         """Processes left over from an earlier cluster, which clients may still contact."""
         self.inherit: Callable[[Machine], None] | None = None

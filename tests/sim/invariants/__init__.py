@@ -53,7 +53,7 @@ from tests.sim.invariants.i44_names_lead_to_the_living import NamesLeadToTheLivi
 from tests.sim.invariants.i46_rights_decide import RightsDecide
 from tests.sim.invariants.i47_same_users_on_all import SameUsersOnAll
 from tests.sim.invariants.i48_refused_stays_refused import RefusedStaysRefused
-from tests.sim.invariants.i49_removed_means_gone import RemovedMeansGone
+from tests.sim.invariants.i49_former_members_excluded import FormerMembersExcluded
 from tests.sim.invariants.i50_stalled_clients_are_bounded import StalledClientsAreBounded
 from tests.sim.invariants.i51_guards_hold import GuardsHold
 from tests.sim.invariants.i52_deregistered_stays_away import DeregisteredStaysAway
@@ -116,7 +116,7 @@ ALL: tuple[type[Invariant], ...] = (
     RightsDecide,
     SameUsersOnAll,
     RefusedStaysRefused,
-    RemovedMeansGone,
+    FormerMembersExcluded,
     StalledClientsAreBounded,
     GuardsHold,
     DeregisteredStaysAway,

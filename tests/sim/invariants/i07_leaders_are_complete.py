@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raft.types import Role
-from tests.sim.books.inside import log_of
-from tests.sim.books.witness import witness_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import log_of
+from tests.sim.tracking.witness import witness_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

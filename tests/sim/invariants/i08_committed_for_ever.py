@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raft.types import Entry
-from tests.sim.books.witness import witness_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.witness import witness_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raft.types import Entry, EntryKind, Role
-from tests.sim.books.inside import log_of
-from tests.sim.books.tails import Tails
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import log_of
+from tests.sim.tracking.tails import Tails
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

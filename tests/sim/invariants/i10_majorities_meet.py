@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from raft.messages import Message, RequestVote, VoteReply
 from raft.types import NO_NODE, ConfState, Role
-from tests.sim.books.inside import is_idle, turns
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import is_idle, turns
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

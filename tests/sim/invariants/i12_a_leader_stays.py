@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from raft.messages import Message, TimeoutNow
 from raft.types import Entry, Role
-from tests.sim.books.inside import is_up
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import is_up
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.sim.books.witness import witness_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.witness import witness_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

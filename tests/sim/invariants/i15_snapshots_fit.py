@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from raft.messages import InstallSnapshot, Message
 from raft.types import ConfState, Entry
-from tests.sim.books.witness import witness_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.witness import witness_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

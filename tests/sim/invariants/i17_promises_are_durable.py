@@ -21,8 +21,8 @@ from raft.messages import (
     VoteReply,
 )
 from raft.types import Entry, Role
-from tests.sim.books.durable import DurableLog, durable_logs, image_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

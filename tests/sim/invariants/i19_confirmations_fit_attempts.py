@@ -11,10 +11,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raft.messages import ForwardRead, Heartbeat, HeartbeatReply, Message, ReadReply
-from tests.sim.books.inside import state_of
-from tests.sim.books.witness import witness_of
 from tests.sim.invariants.i10_majorities_meet import majority
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import state_of
+from tests.sim.tracking.witness import witness_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.machine.command import CommandKind
 from raft.types import Entry
-from tests.sim.books.canon import Applied, canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import Applied, canon_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

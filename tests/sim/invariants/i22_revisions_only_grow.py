@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raft.types import Entry
-from tests.sim.books.canon import canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
@@ -40,7 +40,7 @@ class RevisionsOnlyGrow(Invariant):
 
     def started(self, p: Process) -> None:
         self._now.pop(p.name, None)
-        self._compare(p, "came back")
+        self._compare(p, "restarted")
 
     def installed(self, p: Process, index: int, term: int) -> None:
         self._compare(p, "installed a snapshot")

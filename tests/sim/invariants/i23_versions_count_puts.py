@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from kvstore.store.machine.results import DELETE, Change
 from raft.types import Entry
 from tests.linear.history import KV
-from tests.sim.books.canon import canon_of, kv_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of, kv_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION
-from tests.sim.books.canon import canon_of
-from tests.sim.books.reading import pairs_at, refusal_at, running
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.reading import pairs_at, refusal_at, running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

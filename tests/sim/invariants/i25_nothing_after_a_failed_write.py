@@ -10,9 +10,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raft.messages import Message
-from tests.sim.books.durable import durable_logs
-from tests.sim.books.inside import turns
 from tests.sim.observer import Invariant
+from tests.sim.tracking.durable import durable_logs
+from tests.sim.tracking.inside import turns
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

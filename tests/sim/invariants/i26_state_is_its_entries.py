@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.sim.books.canon import canon_of
-from tests.sim.books.reading import pairs_at
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.reading import pairs_at
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -34,7 +34,7 @@ class StateIsItsEntries(Invariant):
         self._canon = canon_of(world)
 
     def started(self, p: Process) -> None:
-        self._check(p, "came back")
+        self._check(p, "restarted")
 
     def installed(self, p: Process, index: int, term: int) -> None:
         if p.machine.applied_index < index:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.sim.books.durable import DurableLog, durable_logs
-from tests.sim.books.witness import witness_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.durable import DurableLog, durable_logs
+from tests.sim.tracking.witness import witness_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

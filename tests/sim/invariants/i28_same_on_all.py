@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from kvstore.pb.rpc_pb2 import CORRUPT
 from raft.types import Entry
-from tests.sim.books.canon import canon_of
-from tests.sim.books.reading import running, state_hash
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.reading import running, state_hash
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

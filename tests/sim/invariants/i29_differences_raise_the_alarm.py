@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.pb.rpc_pb2 import CORRUPT
-from tests.sim.books.reading import kv_hash, running
 from tests.sim.observer import Invariant
+from tests.sim.tracking.reading import kv_hash, running
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -13,8 +13,8 @@ from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.store.machine.command import CommandKind
 from kvstore.store.machine.results import DELETE
 from raft.types import Entry
-from tests.sim.books.canon import Applied, canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import Applied, canon_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

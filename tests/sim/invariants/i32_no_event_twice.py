@@ -6,9 +6,9 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
-from tests.sim.books.canon import canon_of
-from tests.sim.books.watching import Memories, name_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.watching import Memories, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World

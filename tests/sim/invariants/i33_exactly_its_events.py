@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
-from tests.sim.books.canon import canon_of
-from tests.sim.books.watching import Memories, delivered_before, name_of, owed
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.watching import Memories, delivered_before, name_of, owed
 
 if TYPE_CHECKING:
     from tests.sim.world import World

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
-from tests.sim.books.watching import Memories, name_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.watching import Memories, name_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World

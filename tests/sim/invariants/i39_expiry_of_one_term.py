@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.machine.command import CommandKind, decode, read_expiry
 from raft.types import Entry, Role
-from tests.sim.books.canon import canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

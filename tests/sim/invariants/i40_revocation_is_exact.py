@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.machine.command import CommandKind
 from raft.types import Entry
-from tests.sim.books.canon import canon_of
 from tests.sim.invariants.i30_all_or_nothing import difference
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

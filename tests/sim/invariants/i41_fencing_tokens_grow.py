@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.linear.history import Compare, Operation, Outcome, Put, Txn
-from tests.sim.books.canon import canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
 
 if TYPE_CHECKING:
     from tests.sim.world import World

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final
 from kvstore.registry.limits import REMOVAL_RETRY_S
 from raft.types import Role
 from tests.linear.history import Outcome
-from tests.sim.books.canon import canon_of
-from tests.sim.books.instances import State, Step, instances_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.instances import State, Step, instances_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
@@ -65,7 +65,7 @@ class InstancesLiveOutTheirTime(Invariant):
     def started(self, p: Process) -> None:
         self._book.observe(p)
 
-    def registry_told(self, call: Call) -> None:
+    def registry_completed(self, call: Call) -> None:
         assert call.told_ns is not None
         self._touched[call.name] = max(call.told_ns, self._touched.get(call.name, 0))
         if call.outcome is Outcome.OK and call.kind in ("register", "beat") and call.ttl_s:
@@ -101,8 +101,8 @@ class InstancesLiveOutTheirTime(Invariant):
                 self._not_late(step, before.ttl_s + before.grace_s, "removed")
         elif (after.silent or after.stale) and not (before.silent or before.stale):
             decided_ns = self._book.decided_ns(step)
-            self._not_early(step, before, decided_ns, before.ttl_s, "found silent")
-            self._not_late(step, before.ttl_s, "found silent")
+            self._not_early(step, before, decided_ns, before.ttl_s, "marked DOWN or stale")
+            self._not_late(step, before.ttl_s, "marked DOWN or stale")
 
     def _not_early(self, step: Step, before: State, known_ns: int, lives_s: int, what: str) -> None:
         asked = [asked for asked, told in self._heard.get(step.name, ()) if told <= known_ns]

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tests.linear.history import Outcome
-from tests.sim.books.instances import instances_of
-from tests.sim.books.routability import routable
 from tests.sim.observer import Invariant
 from tests.sim.registry_history import Shown
+from tests.sim.tracking.instances import instances_of
+from tests.sim.tracking.routability import routable
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
@@ -107,7 +107,7 @@ class RegistryWatchesAreTrue(Invariant):
 
     # ---- responses
 
-    def registry_told(self, call: Call) -> None:
+    def registry_completed(self, call: Call) -> None:
         if call.outcome is Outcome.OK and call.revision > self._known[-1][1]:
             self._known.append((self.world.now_ns, call.revision))
 

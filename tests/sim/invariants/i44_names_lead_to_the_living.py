@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tests.sim.books.instances import instances_of
-from tests.sim.books.routability import routable
 from tests.sim.observer import Invariant
 from tests.sim.registry_history import Shown
+from tests.sim.tracking.instances import instances_of
+from tests.sim.tracking.routability import routable
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

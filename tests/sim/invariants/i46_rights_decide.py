@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvstore import errors
-from tests.sim.books.canon import canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

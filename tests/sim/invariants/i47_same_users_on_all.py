@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tests.sim.books.canon import canon_of
-from tests.sim.books.inside import users_of
-from tests.sim.books.users import State
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.inside import users_of
+from tests.sim.tracking.users import State
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

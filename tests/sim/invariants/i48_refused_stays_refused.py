@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from raft.types import Entry
 from tests.linear.history import Operation, Outcome
-from tests.sim.books.canon import canon_of, kv_of
-from tests.sim.books.writing import values_written
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of, kv_of
+from tests.sim.tracking.writing import values_written
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.store.watch import limits
-from tests.sim.books.inside import streams_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import streams_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

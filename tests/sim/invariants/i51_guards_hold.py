@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tests.sim.books.instances import Step, instances_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.instances import Step, instances_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

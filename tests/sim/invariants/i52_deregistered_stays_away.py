@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tests.linear.history import Outcome
-from tests.sim.books.instances import instances_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.instances import instances_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
@@ -37,11 +37,11 @@ class DeregisteredStaysAway(Invariant):
         self._open: dict[str, int] = {}
         """The number of pending or indeterminate registrations per instance."""
 
-    def registry_asked(self, call: Call) -> None:
+    def registry_invoked(self, call: Call) -> None:
         if call.kind == "register":
             self._open[call.name] = self._open.get(call.name, 0) + 1
 
-    def registry_told(self, call: Call) -> None:
+    def registry_completed(self, call: Call) -> None:
         if call.kind == "register" and call.outcome is not Outcome.UNKNOWN:
             self._open[call.name] -= 1
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tests.sim.books.instances import Step, instances_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.instances import Step, instances_of
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
@@ -61,7 +61,7 @@ class HistoryTellsTheSame(Invariant):
         self._seen = len(self._book.steps)
         return self._by_registry.get(place, False)
 
-    def registry_past(self, past: Past) -> None:
+    def registry_history(self, past: Past) -> None:
         for event in past.events:
             self._same(event, "the history client")
         if not (past.whole and self._book.whole):

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from kvstore.security.tokens import digest_of, index_of
 from kvstore.store.machine.auth.asker import Asker, Proof
-from tests.sim.books.canon import canon_of
-from tests.sim.books.users import refusal
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.users import refusal
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

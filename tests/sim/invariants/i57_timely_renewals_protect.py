@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.machine.command import CommandKind
 from raft.types import Entry, Role
-from tests.sim.books.canon import canon_of
-from tests.sim.books.inside import command_in
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
+from tests.sim.tracking.inside import command_in
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result

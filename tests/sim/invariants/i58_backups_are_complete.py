@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Operation, Outcome
 from tests.linear.revision_check import writes
-from tests.sim.books.canon import canon_of
 from tests.sim.observer import Invariant
+from tests.sim.tracking.canon import canon_of
 
 if TYPE_CHECKING:
     from tests.sim.backups import Backup

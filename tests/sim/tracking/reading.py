@@ -8,7 +8,7 @@ from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.machine.jobs import run
 from tests.linear.history import KV
-from tests.sim.books.inside import glimpse, is_readable
+from tests.sim.tracking.inside import glimpse, is_readable
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

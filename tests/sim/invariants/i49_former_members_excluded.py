@@ -1,10 +1,10 @@
-"""I49 (reliability): after a member is removed, nothing it sends changes anything.
+"""I49 (reliability): messages from a removed member have no effect.
 
-Two exceptions, both Raft's own. A leader that was removed leads on in its own term until the
-others know; that is how they learn of it. And a member whose log has the removal, but who has not
-heard that it is committed, may be elected by those who have not heard either: it commits the
-removal as its first act, so who has applied it may follow meanwhile. Everybody else who is removed
-gets no vote and no follower.
+Raft allows two exceptions. A removed leader keeps leading its current term, which is how the others
+learn of the removal. A member that has its removal in its log, but does not know that it is
+committed, may be elected by members that do not know either. It commits the removal first, so
+members that have applied it may follow it until then. No other removed member gets a vote or a
+follower.
 """
 
 from __future__ import annotations
@@ -14,33 +14,33 @@ from typing import TYPE_CHECKING
 
 from raft.messages import AppendReply, Message, VoteReply
 from raft.types import ConfChangeKind, Entry
-from tests.sim.books.inside import is_up
 from tests.sim.observer import Invariant
+from tests.sim.tracking.inside import is_up
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
     from tests.sim.process import Process
     from tests.sim.world import World
 
-__all__ = ("RemovedMeansGone",)
+__all__ = ("FormerMembersExcluded",)
 
 
-class RemovedMeansGone(Invariant):
-    """Remembers for each process whom it knows as removed, and since when."""
+class FormerMembersExcluded(Invariant):
+    """Tracks which removals each process has applied, and when."""
 
     number = "I49"
-    title = "After a member is removed, nothing it sends changes anything."
-    source = "reliability, beyond the forty"
+    title = "Messages from a removed member have no effect."
+    source = "reliability"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._gone: dict[str, dict[int, tuple[int, int]]] = {}
-        """Process → removed member → (term, index) at which it knew."""
-        self._knows: dict[int, int] = {}
-        """Removed member → its own term when it knew."""
+        self._removed: dict[str, dict[int, tuple[int, int]]] = {}
+        """The (term, index) at which each process learned of each removal."""
+        self._own_removal_terms: dict[int, int] = {}
+        """The term in which each removed member learned of its own removal."""
 
     def started(self, p: Process) -> None:
-        self._gone[p.name] = {}
+        self._removed[p.name] = {}
         self._read(p, p.machine.applied_index)
 
     def installed(self, p: Process, index: int, term: int) -> None:
@@ -51,9 +51,9 @@ class RemovedMeansGone(Invariant):
             self._note(p, member_id, index)
 
     def _note(self, p: Process, member_id: int, index: int) -> None:
-        self._gone.setdefault(p.name, {}).setdefault(member_id, (p.raft.term, index))
+        self._removed.setdefault(p.name, {}).setdefault(member_id, (p.raft.term, index))
         if member_id == p.member_id:
-            self._knows.setdefault(member_id, p.raft.term)
+            self._own_removal_terms.setdefault(member_id, p.raft.term)
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[Result]) -> None:
         for entry, result in zip(entries, results, strict=True):
@@ -62,18 +62,18 @@ class RemovedMeansGone(Invariant):
                 self._note(p, change.node_id, entry.index)
 
     def _may_act(self, member_id: int, term: int, index: int) -> bool:
-        """Whether this removed member may be a candidate or a leader of this term."""
-        if term > self._knows.get(member_id, term):
+        """Returns whether a removed member may be a candidate or leader in `term`."""
+        if term > self._own_removal_terms.get(member_id, term):
             return False
         others = [q for q in self.world.processes.values() if q.member_id == member_id]
         return not any(is_up(q) and q.raft.last_index < index for q in others)
 
     def changed(self, p: Process) -> None:
-        gone = self._gone.get(p.name)
+        removed = self._removed.get(p.name)
         leader = p.raft.leader_id
-        if not gone or leader not in gone or leader == p.member_id:
+        if not removed or leader not in removed or leader == p.member_id:
             return
-        since, index = gone[leader]
+        since, index = removed[leader]
         if p.raft.term > since and not self._may_act(leader, p.raft.term, index):
             raise self.violated(
                 f"{p.name} follows member {leader:x} in term {p.raft.term}, though it had applied "
@@ -81,20 +81,20 @@ class RemovedMeansGone(Invariant):
             )
 
     def sent(self, p: Process, message: Message) -> None:
-        gone = self._gone.get(p.name)
-        if not gone or message.to not in gone:
+        removed = self._removed.get(p.name)
+        if not removed or message.to not in removed:
             return
-        since, index = gone[message.to]
+        since, index = removed[message.to]
         if self._may_act(message.to, message.term, index):
             return
         if isinstance(message, VoteReply) and message.granted:
             raise self.violated(
-                f"{p.name} gave its vote in term {message.term} to member {message.to:x}, whose "
+                f"{p.name} voted in term {message.term} for member {message.to:x}, whose "
                 "removal it had applied"
             )
         later = message.term > since
         if later and isinstance(message, AppendReply) and not message.rejected:
             raise self.violated(
-                f"{p.name} took entries up to {message.index} in term {message.term} from member "
-                f"{message.to:x}, whose removal it had applied"
+                f"{p.name} accepted entries up to {message.index} in term {message.term} from "
+                f"member {message.to:x}, whose removal it had applied"
             )

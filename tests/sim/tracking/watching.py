@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from tests.linear.history import Event, WatchRecord, WatchResponse, covers
 
 if TYPE_CHECKING:
-    from tests.sim.books.canon import Canon
+    from tests.sim.tracking.canon import Canon
 
 __all__ = ("Delivered", "Memories", "delivered_before", "name_of", "owed")
 

@@ -32,9 +32,9 @@ from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.wal_scan import scan_log
 from raft.types import Entry
 from tests.linear.history import KV, Event, deleted
-from tests.sim.books.inside import command_in, entries_between, glimpse, log_of, wal_directory
-from tests.sim.books.shelf import shared
-from tests.sim.books.users import Users
+from tests.sim.tracking.inside import command_in, entries_between, glimpse, log_of, wal_directory
+from tests.sim.tracking.shelf import shared
+from tests.sim.tracking.users import Users
 from tests.unit.store.machine.model import Model
 
 if TYPE_CHECKING:

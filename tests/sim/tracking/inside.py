@@ -18,7 +18,7 @@ from kvstore.store.machine.ranges import CountCache
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.wal_scan import Scan, scan_log
 from raft.types import Entry, EntryKind
-from tests.sim.books import users
+from tests.sim.tracking import users
 from tests.support.memory_store import MemoryWriteTxn
 
 if TYPE_CHECKING:

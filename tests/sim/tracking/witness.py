@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from raft.types import ConfState, Entry, EntryKind
-from tests.sim.books.inside import entries_between, entry_at, log_of
-from tests.sim.books.shelf import shared
+from tests.sim.tracking.inside import entries_between, entry_at, log_of
+from tests.sim.tracking.shelf import shared
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from tests.sim.books.instances import State
+from tests.sim.tracking.instances import State
 
 __all__ = ("routable",)
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.store.machine.command import BatchItem, CommandKind, read_batch
 from kvstore.store.machine.results import DELETE, Change
-from tests.sim.books.canon import Canon, Outcome, canon_of, kv_of
-from tests.sim.books.inside import command_in
-from tests.sim.books.shelf import shared
+from tests.sim.tracking.canon import Canon, Outcome, canon_of, kv_of
+from tests.sim.tracking.inside import command_in
+from tests.sim.tracking.shelf import shared
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Result
