@@ -494,11 +494,10 @@ def run_short(params: Params, chance: Prng) -> None:
     """Enables low disk space faults and the members' free space checks."""
     params.rates[SHORT_DISKS] = chance.pick((0.3, 1.0))
     look_s = chance.pick((0.1, 1.0))
-    space = "kvstore.store.node.data.free_space."
-    params.bounds[space + "MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
-    params.bounds[space + "ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
-    params.bounds[space + "DISK_CHECK_S"] = look_s
-    params.bounds[space + "DISK_NEWS_S"] = 5 * look_s
+    params.bounds["kvstore.store.node.data.free_space.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
+    params.bounds["kvstore.store.node.data.free_space.ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
+    params.bounds["kvstore.store.node.data.free_space.DISK_CHECK_S"] = look_s
+    params.bounds["kvstore.store.node.data.free_space.DISK_NEWS_S"] = 5 * look_s
 
 
 def _guard(params: Params) -> list[tuple[str, Any]]:

@@ -80,7 +80,7 @@ def test_parallel_runs_execute_each_test_once(tmp_path: Path) -> None:
     assert (tmp_path / "ran").read_text() == "acb"
 
 
-def test_tests_claimed_by_another_run_do_not_block_module_teardown(tmp_path: Path) -> None:
+def test_tests_claimed_by_a_parallel_run_do_not_block_module_teardown(tmp_path: Path) -> None:
     shared, other = f"--shared={tmp_path / 'shared'}", tmp_path / "test_two.py"
     other.write_text("def test():\n    pass\n")
     run(tmp_path, shared, "--deselect=test_three.py::test[a]")

@@ -11,7 +11,7 @@ from kvstore.base import faults
 from tests.sim.campaign import Campaign, campaign
 from tests.sim.counts import record
 from tests.sim.params import DISASTERS as ENDS
-from tests.sim.params import EDGE_KINDS, SHORT_DISKS, Params, run_short
+from tests.sim.params import EDGE_KINDS, PROFILES, SHORT_DISKS, Params, draw, overridden, run_short
 from tests.sim.prng import Prng
 from tests.sim.run import run_seed
 from tests.sim.shrink import Case, shrink
@@ -45,6 +45,14 @@ def test_a_short_seed() -> None:
     outcome = run_seed(0, "short")
     assert outcome.ok, f"{outcome}\n  {outcome.replay}"
     assert outcome.succeeded > 8
+
+
+def test_drawn_overrides_name_existing_limits() -> None:
+    """A renamed limit would otherwise fail only in the rare seeds that override it."""
+    for profile in PROFILES:
+        for seed in range(100):
+            with overridden(draw(seed, profile)):
+                pass
 
 
 def test_the_canary_is_caught() -> None:
