@@ -463,7 +463,7 @@ services:
     assert agent.wait() == 9
     assert not found(client, "left")
     assert not found(client, "right")
-    assert "passing SIGTERM on to sh" in agent.log()
+    assert "forwarding SIGTERM to sh" in agent.log()
 
 
 def test_exited_application_is_restarted(run: Run, client: Client, tmp_path: Path) -> None:

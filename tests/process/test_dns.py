@@ -200,7 +200,7 @@ def test_port_in_use_is_reported(tmp_path: Path, kind: socket.SocketKind) -> Non
         server.start(wait=False)
         assert server.wait(20) == 1
         assert f"cannot listen on 127.0.0.1:{port}: the port is in use" in server.log()
-        assert "--listen-dns another port" in server.log()
+        assert "another port in --listen-dns" in server.log()
         assert not server.data_dir.exists(), "detected before the data directory is created"
 
 

@@ -230,7 +230,7 @@ def test_the_reserve_is_enabled_before_a_member_fails(tmp_path: Path) -> None:
         client.registry.register("payment", port=8080, ttl=300).release()
         while rpc.call("Maintenance", "Status", rpc_pb2.StatusRequest()).dbSize < 7.6 * _MIB:
             client.put("ballast", bytes(_MIB // 16))
-        _wait_for(lambda: any("knows health-reserve" in each.log() for each in cluster.servers))
+        _wait_for(lambda: any("enabled health-reserve" in each.log() for each in cluster.servers))
         assert last.stop() == 0
         _raise_nospace(first)
         client.registry.drain("payment")

@@ -123,7 +123,7 @@ def test_three_nodes_stop_on_ctrl_c_and_restart(tmp_path: Path) -> None:
         assert running.process.stdout is not None
         told = next(line for line in running.process.stdout if "has exited" in line)
         assert "SIGKILL" in told
-        assert "2 of 3 go on" in told
+        assert "2 of 3 members are running" in told
         # Killing the supervisor terminates all members.
         running.process.kill()
         assert gone(pids, 20), "members outlive their supervisor"

@@ -198,7 +198,8 @@ def test_no_secret_is_leaked(secured: Doors) -> None:
     server.stop()
     files = [path for path in server.directory.rglob("*") if path.is_file()]
     assert server.log_path in files
-    assert "as user 'root' failed" in server.log()
+    assert "failed login from " in server.log()
+    assert " as user 'root'" in server.log()
     told = b"".join([*secured.said, *(path.read_bytes() for path in files)])
     key = secured.keys.read_text().splitlines()[0]
     for word in (*words, key):
