@@ -103,7 +103,7 @@ def test_any_member_issues_service_certificates(cluster: Cluster, tmp_path: Path
     )
 
     assert re.search(
-        r"AUTHORITY +SIGNS +TRUSTED UNTIL\n"
+        r"CA +SIGNING +TRUSTED UNTIL\n"
         r"CN=kvstore mesh authority \w{8},O=kvstore mesh +now +20\d\d-.*UTC\n$",
         command("mesh", "ca", "show", to),
     )
