@@ -148,7 +148,7 @@ def test_hung_startup_can_be_stopped(tmp_path: Path) -> None:
     hang(server)
     server.start(wait=False)
     try:
-        until(lambda: "new cluster" in server.log(), "the member starts creating its files")
+        until(lambda: "bootstrapping cluster" in server.log(), "the member starts creating its files")
         assert server.stop() == ExitCode.DISK_FAILED
         assert "shutdown timed out" in server.log()
     finally:
